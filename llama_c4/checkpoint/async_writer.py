@@ -58,15 +58,18 @@ class AsyncWriter:
 
 
 class _StagingBuffers:
-    """Host buffers that are reused across checkpoints. Those for GPU tensors are pinned, for much faster copies."""
+    """Host buffers that are reused across checkpoints. Buffers for GPU tensors are pinned, for much faster copies."""
 
     def __init__(self) -> None:
         self._buffers: dict[tuple[torch.Size, torch.dtype, bool], list[Tensor]] = defaultdict(list)
 
     def fits(self, state_dicts: Mapping[str, Any]) -> bool:
         """Check that the buffers still to be allocated would take at most half of the free memory."""
-        free = read_free_memory()
-        return free is None or 2 * (count_tensor_bytes(state_dicts) - count_tensor_bytes(self._buffers)) <= free
+        free_bytes = read_free_memory()
+        return (
+            free_bytes is None
+            or 2 * (count_tensor_bytes(state_dicts) - count_tensor_bytes(self._buffers)) <= free_bytes
+        )
 
     def stage(self, state_dicts: Mapping[str, Any]) -> dict[str, Any]:
         """Copy all tensors into the buffers, overwriting the previous checkpoint's copy."""

@@ -30,10 +30,10 @@ class Components:
         """Register the components.
 
         Args:
-            components: Name → component. They are restored in this order, before the RNG state, because restoring them
-                may consume random numbers.
-            observers: Name → component that only measures. Measurements may change between attempts, so a checkpoint
-                may lack an observer or contain unknown observers.
+            components: Name → component. They are restored in this order. The RNG state is restored last, because
+                restoring a component may consume random numbers.
+            observers: Name → component that only measures. The user may change the measurements when resuming, so a
+                checkpoint may lack an observer or contain unknown observers.
         """
         observers = observers or {}
         if RNG_KEY in components or {RNG_KEY, *components} & observers.keys():

@@ -5,6 +5,8 @@
     checkpoints/epoch-0004/state.pt             the training state; its index has the SHA-256 of the other files
     checkpoints/epoch-0004/worker-002/model.safetensors    the weights of one packed worker
 
+Packed workers are the model replicas of simulated decentralized training.
+
 The folder is written under a temporary name, renamed once everything is on disk, and never modified afterwards.
 """
 
@@ -53,15 +55,15 @@ def write_epoch_checkpoint(
         FileExistsError: The folder exists. Epoch checkpoints are immutable.
         TrainingError: A write failed. No partial folder remains.
     """
-    data = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: _to_safetensors(weights)}
-    data |= {
+    contents = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: _to_safetensors(weights)}
+    contents |= {
         str(get_worker_weights_path(worker)): _to_safetensors(worker_weights)
         for worker, worker_weights in (workers or {}).items()
     }
-    digests = {name: hashlib.sha256(content).hexdigest() for name, content in data.items()}
+    digests = {name: hashlib.sha256(content).hexdigest() for name, content in contents.items()}
     try:
         with atomic_folder(folder) as temp_folder:
-            for name, content in data.items():
+            for name, content in contents.items():
                 (temp_folder / name).parent.mkdir(exist_ok=True)
                 with atomic_write(temp_folder / name) as file:
                     file.write(content)
@@ -72,8 +74,8 @@ def write_epoch_checkpoint(
     except FileExistsError:
         raise
     except OSError as error:
-        needed = sum(map(len, data.values())) + count_tensor_bytes(state_dicts)
-        raise TrainingError(describe_write_error(folder, error, needed_bytes=needed)) from error
+        total_bytes = sum(map(len, contents.values())) + count_tensor_bytes(state_dicts)
+        raise TrainingError(describe_write_error(folder, error, needed_bytes=total_bytes)) from error
 
 
 def _to_safetensors(weights: Mapping[str, Tensor]) -> bytes:

@@ -9,8 +9,8 @@ from llama_c4.config.schema import TrainingConfig
 def select_checkpoint_epochs(training: TrainingConfig, *, num_epochs: int) -> tuple[int, ...]:
     """Return the epochs (1-based) after which an epoch checkpoint is saved.
 
-    `interval` selects every n-th epoch and the last epoch, `explicit` the listed epochs, and `final` and `none` no
-    epoch.
+    The `interval` policy selects every n-th epoch and the last epoch. `explicit` selects the listed epochs. `final` and
+    `none` select no epoch.
 
     Raises:
         ConfigError: The explicit list is empty or contains an epoch beyond the end of the run.

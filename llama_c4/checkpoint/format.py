@@ -1,7 +1,8 @@
 """The checkpoint file format: a `torch.save` payload, a JSON index, and a footer with checksums.
 
-Format version 2 stores a single model (kind `ordinary`). Version 3 stores packed workers (kind `packed`): each arena
-storage once, with its layout. Both versions have the same structure:
+Format version 2 stores a single model (kind `ordinary`). Version 3 stores the workers of simulated decentralized
+training (kind `packed`) as flat buffers with one row per worker, together with the layout that maps the buffers to
+parameters. Both versions have the same structure:
 
     payload     a zip archive written by torch.save: {"index": {…}, "parts": {component name: state dict}}
     index       UTF-8 JSON with kind, header and progress; a copy of the payload's index that is readable without torch
@@ -46,7 +47,7 @@ FOOTER_BYTES = 64
 MAX_INDEX_BYTES = 60_000
 
 _FIELDS = struct.Struct("<8sIIQI")  # 28 bytes: magic, version, index length, payload length, CRC-32 of the index
-_CHECK = struct.Struct("<I")
+_FOOTER_CRC = struct.Struct("<I")
 _CHUNK_BYTES = 1 << 22
 
 
@@ -135,7 +136,7 @@ def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: in
     payload_bytes = writer.count
     writer.write(index)
     fields = _FIELDS.pack(MAGIC, version, len(index), payload_bytes, zlib.crc32(index))
-    writer.write(fields + _CHECK.pack(zlib.crc32(fields)))
+    writer.write(fields + _FOOTER_CRC.pack(zlib.crc32(fields)))
     file.write(writer.digest())
     return payload_bytes + len(index) + FOOTER_BYTES
 
@@ -252,7 +253,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         CheckpointError: The file is unreadable, has an unsupported format version, or was written by another program
             (for example, it contains pickled code).
     """
-    checked = verify_checkpoint(path)
+    verified = verify_checkpoint(path)
     try:
         # Always load to the CPU: torch rejects RNG states on any other device.
         payload = torch.load(path, map_location="cpu", weights_only=True)
@@ -260,9 +261,9 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (torch.load failed: {str(error).splitlines()[0]})") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("parts"), dict):
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload has no state dicts)")
-    if _build_checkpoint(path, payload.get("index"), parts={}, version=VERSIONS[checked.kind]) != checked:
+    if _build_checkpoint(path, payload.get("index"), parts={}, version=VERSIONS[verified.kind]) != verified:
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload does not match the index)")
-    return replace(checked, parts=payload["parts"])
+    return replace(verified, parts=payload["parts"])
 
 
 def _read_footer(file: BinaryIO, path: Path) -> _Footer:
@@ -278,7 +279,7 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
     if len(data) < FOOTER_BYTES or data[: len(MAGIC)] != MAGIC:
         raise CorruptCheckpointError(f"{path}: truncated or not a checkpoint (no footer after {size} bytes); {_HINT}")
     _, version, index_bytes, payload_bytes, index_crc = _FIELDS.unpack_from(data)
-    if _CHECK.unpack_from(data, _FIELDS.size)[0] != zlib.crc32(data[: _FIELDS.size]):
+    if _FOOTER_CRC.unpack_from(data, _FIELDS.size)[0] != zlib.crc32(data[: _FIELDS.size]):
         raise CorruptCheckpointError(f"{path}: checkpoint is corrupt (footer checksum mismatch); {_HINT}")
     if version not in VERSIONS.values():
         raise CheckpointError(_describe_version_error(path, version))

@@ -1,4 +1,8 @@
-"""The checkpoint header, and the checks that a run may resume from a checkpoint. Does not import torch."""
+"""The checkpoint header, and the checks that a run may resume from a checkpoint. Does not import torch.
+
+Recipe settings affect the result of training and must match on resume. Machine settings (hardware and speed) may
+change. The budget is the total number of tokens to train on.
+"""
 
 from __future__ import annotations
 
@@ -108,10 +112,11 @@ def check_header(
 
     Args:
         file: The checkpoint's path, for error messages.
-        cache_ancestors: Identities of the caches that the run's cache was extended from. They contain its first tokens.
+        cache_ancestors: Identities of the smaller token caches that the run's cache was extended from. Their tokens are
+            a prefix of its tokens, so checkpoints trained on them are accepted.
         extend: Accept a larger budget (`training.extend`).
-        find_extension_error: Called if only the budget has grown. Returns the reason why the run cannot be extended, or
-            None.
+        find_extension_error: Called if the only change is a larger budget. Returns the reason why the run cannot be
+            extended, or None.
     Returns:
         True if the budget has grown.
     Raises:
@@ -146,9 +151,9 @@ def _check_extension(
     if expected.total_targets <= saved.total_targets:
         error = f"the saved budget is {saved.total_targets} targets, and a budget can only grow"
     elif saved.loader.startswith("v1"):
-        error = "cannot be extended, because the data order of loader v1 depends on the total budget; use v2"
+        error = "the run cannot be extended, because the data order of loader v1 depends on the total budget; use v2"
     elif (reason := find_error()) is not None:
-        error = f"cannot be extended to {expected.total_targets} targets: {reason}"
+        error = f"the run cannot be extended to {expected.total_targets} targets: {reason}"
     if not extend:
         hint = "" if error else "; set training.extend=true to resume with the larger budget"
         raise CheckpointError(_describe_recipe_mismatch(file, changes.values()) + hint)

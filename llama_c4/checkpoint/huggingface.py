@@ -1,7 +1,7 @@
 """Export weights in Hugging Face's Llama format or as plain safetensors, without importing transformers.
 
-Both models use the half-split RoPE layout, so no matrix needs permuting. A Hugging Face export contains config.json,
-model.safetensors, generation_config.json and, optionally, the tokenizer and the run's config.
+llama_c4 and transformers both use the half-split RoPE layout, so no matrix needs permuting. A Hugging Face export
+contains config.json, model.safetensors, generation_config.json and, optionally, the tokenizer and the run's config.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def export_safetensors(state_dict: Mapping[str, Tensor], folder: Path, *, files:
     """Atomically write a folder with model.safetensors, keeping the tensors' names, shapes and dtypes.
 
     Args:
-        files: Name → content of further files, such as the configuration.
+        files: Name → content of additional files, such as the configuration.
     Raises:
         CheckpointError: The folder exists.
         TrainingError: The folder cannot be written.

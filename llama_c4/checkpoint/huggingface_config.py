@@ -52,8 +52,7 @@ def build_hf_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> d
 def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     """List the enabled architecture options that change the logits and that transformers' Llama does not have.
 
-    Document masking is not listed: the Hugging Face model computes the same logits when it is given one document at a
-    time.
+    Document masking is not listed: the Hugging Face model computes the same logits if each input is a single document.
     """
     defaults = {
         key.removeprefix("model."): default for key, default in added_settings().items() if key.startswith("model.")

@@ -28,9 +28,9 @@ GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER = Path("gradients"), Path(
 STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 """Folders with one file per measured update, named `update_00000123.*`."""
 PROBE_SET_PATTERN = "probe_set_*.safetensors"
-"""Glob pattern of the probe sets, which are stored next to the scalars that refer to them."""
+"""Glob pattern of the probe sets (the sequences on which dynamics are measured), stored next to `SCALARS_FILE`."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
-"""Name of a per-step file or folder in the published layout."""
+"""Name of a per-step file or folder in a published run; see `published/layout.py`."""
 PUBLISHED_ANALYSES = "posthoc_curvature"
 CHECKSUMS_FILE = "SHA256SUMS"
 """The checksum list at the root of a dataset export."""
@@ -55,14 +55,17 @@ def find_run_folder(path: Path) -> Path | None:
 
 
 def find_standalone_weights(path: Path) -> Path | None:
-    """Return the safetensors file that `path` refers to, or None if `path` belongs to a run or checkpoint."""
+    """Return the safetensors file that is `path` or is in the folder `path`.
+
+    Return None if there is no such file, or if its folder is a run folder or an epoch checkpoint.
+    """
     file = path / WEIGHTS_FILE if path.is_dir() else path
     is_standalone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
     return file if is_standalone and not (file.parent / STATUS_FILE).is_file() else None
 
 
 def is_hydra_output(folder: Path) -> bool:
-    """Return whether a folder is a `hydra.output_subdir`, whose config.yaml does not make it a run folder."""
+    """Check whether a folder is a `hydra.output_subdir`. Such a folder has a config.yaml but is not a run folder."""
     # Unlike Path.exists, os.access does not raise for a folder without search permission.
     names = {name for name in (HYDRA_FILE, "overrides.yaml", "metrics.jsonl") if os.access(folder / name, os.F_OK)}
     return names == {HYDRA_FILE, "overrides.yaml"}
@@ -79,7 +82,7 @@ def get_epoch_folder(run_dir: Path, epoch: int) -> Path:
 
 
 def get_worker_weights_path(worker: int) -> Path:
-    """Return the path of a packed worker's weights, relative to the epoch checkpoint."""
+    """Return the path of one simulated worker's weights, relative to the epoch checkpoint."""
     return Path(f"worker-{worker:03d}") / WEIGHTS_FILE
 
 
@@ -89,7 +92,7 @@ def get_final_path(update: int) -> Path:
 
 
 def list_steps(folder: Path) -> list[tuple[Path, int]]:
-    """List the (path, step) entries of a folder in the published layout, sorted by name."""
+    """List the `step_N` entries of a published run's subfolder as (path, N) pairs, sorted by name."""
     matches = [(path, STEP_NAME.fullmatch(path.name)) for path in sorted(folder.glob("step_*"))]
     return [(path, int(match[1])) for path, match in matches if match]
 
@@ -106,7 +109,7 @@ def list_recovery_checkpoints(run_dir: Path) -> list[Path]:
 
 
 def list_checkpoints(run_dir: Path) -> list[Path]:
-    """List all checkpoint files that a run can resume from, excluding files that were moved aside."""
+    """List all checkpoint files that a run can resume from, excluding files renamed by `move_aside`."""
     finals = [path for path in sorted(run_dir.glob("*.pt")) if _FINAL_NAME.fullmatch(path.name) and path.exists()]
     folders = [path for path in sorted((run_dir / CHECKPOINTS_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
     epoch_files = [folder / STATE_FILE for folder in folders]

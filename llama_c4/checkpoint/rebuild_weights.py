@@ -53,7 +53,9 @@ class RebuiltWeights:
 
 
 def rebuild_weights(run_dir: Path, update: int) -> RebuiltWeights:
-    """Reconstruct the weights after `update` updates from the nearest valid checkpoint with no gap in stored updates.
+    """Reconstruct the weights after `update` updates.
+
+    Start from the nearest valid checkpoint for which all parameter updates in between are stored.
 
     Raises:
         CheckpointError: There is no such checkpoint. The message lists what each checkpoint lacks.
@@ -82,7 +84,9 @@ def rebuild_weights(run_dir: Path, update: int) -> RebuiltWeights:
 
 
 def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the parameter update that follows a checkpoint: the stored update, or else the next weights' difference.
+    """Return the parameter update that follows a checkpoint.
+
+    If that update is not stored, compute it as the difference between the next weights and the checkpoint's weights.
 
     Args:
         update: The checkpoint's number of completed updates.
@@ -94,13 +98,16 @@ def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) 
     """
     if (file := _get_update_path(run_dir, update + 1)).is_file():
         return _read_update(file, weights)
-    after = rebuild_weights(run_dir, update + 1)
-    tracked = (name for name in weights if name not in after.untracked)
-    return {name: after.weights[name].double() - weights[name] for name in tracked}
+    rebuilt = rebuild_weights(run_dir, update + 1)
+    tracked = (name for name in weights if name not in rebuilt.untracked)
+    return {name: rebuilt.weights[name].double() - weights[name] for name in tracked}
 
 
 def remove_padding(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
-    """Strip the zero matrices that pad a published parameter bank to give `shape`. Return None on a mismatch."""
+    """Convert a published tensor to `shape` by removing its padding. Return None if the tensor does not match.
+
+    Published speedrun weights stack matrices along the leading dimensions and pad each stack with all-zero matrices.
+    """
     if tensor.shape == shape:
         return tensor
     if tensor.dim() < 3 or tensor.shape[-2:] != shape[-2:]:
@@ -131,13 +138,13 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
     sign = 1.0 if update > base.position.update else -1.0
     sums = {name: tensor.double() for name, tensor in base.weights.items()}
     error, untracked = 0.0, set[str]()
-    for number in updates_between:
-        step = _read_update(_get_update_path(run_dir, number), sums)
-        untracked |= sums.keys() - step.keys()
-        for name, tensor in step.items():
+    for update_number in updates_between:
+        delta = _read_update(_get_update_path(run_dir, update_number), sums)
+        untracked |= sums.keys() - delta.keys()
+        for name, tensor in delta.items():
             sums[name].add_(tensor.double(), alpha=sign)
-        dtype = next(iter(step.values())).dtype
-        error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(step)
+        dtype = next(iter(delta.values())).dtype
+        error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(delta)
     weights = {name: tensor.to(base.weights[name].dtype) for name, tensor in sums.items()}
     norm = _compute_norm(weights)
     error += _get_unit_roundoff(_get_coarsest_dtype(base)) * norm
@@ -152,21 +159,21 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
     )
 
 
-def _get_update_path(run_dir: Path, number: int) -> Path:
-    return run_dir / UPDATES_FOLDER / f"update_{number:08d}.safetensors"
+def _get_update_path(run_dir: Path, update_number: int) -> Path:
+    return run_dir / UPDATES_FOLDER / f"update_{update_number:08d}.safetensors"
 
 
 def _read_update(path: Path, reference: Mapping[str, Tensor]) -> dict[str, Tensor]:
     try:
-        step = load_file(path)
+        delta = load_file(path)
     except (SafetensorError, OSError) as error:
         raise CorruptCheckpointError(f"{path}: file is corrupt ({error})") from error
     reshaped = {
-        name: remove_padding(tensor, reference[name].shape) for name, tensor in step.items() if name in reference
+        name: remove_padding(tensor, reference[name].shape) for name, tensor in delta.items() if name in reference
     }
     valid = {name: tensor for name, tensor in reshaped.items() if tensor is not None}
-    if not valid or len(valid) < len(step):
-        raise CorruptCheckpointError(f"{path}: the tensors do not match the checkpoint's")
+    if not valid or len(valid) < len(delta):
+        raise CorruptCheckpointError(f"{path}: the tensors do not match the checkpoint's parameters")
     return valid
 
 
@@ -183,7 +190,7 @@ def _compute_norm(tensors: Mapping[str, Tensor]) -> float:
     return math.sqrt(math.fsum(float(t.double().square().sum()) for t in tensors.values()))
 
 
-def _describe_missing_updates(numbers: list[int]) -> str:
-    if len(numbers) == 1:
-        return f"update {numbers[0]} is not stored"
-    return f"{len(numbers)} updates are not stored, starting with update {numbers[0]}"
+def _describe_missing_updates(updates: list[int]) -> str:
+    if len(updates) == 1:
+        return f"update {updates[0]} is not stored"
+    return f"{len(updates)} updates are not stored, starting with update {updates[0]}"

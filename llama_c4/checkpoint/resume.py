@@ -68,9 +68,9 @@ class CheckpointLoader:
     def load_latest(self) -> bool:
         """Load the latest valid checkpoint.
 
-        Corrupt checkpoints are skipped with a message. A checkpoint with a different recipe, cache, loader, precision
-        or format
-        version is an error instead, because it means that the folder belongs to another run.
+        Corrupt checkpoints are skipped with a warning. If a checkpoint has a different recipe (the settings that affect
+        the result), cache, loader, precision or format version, raise an error instead: the folder belongs to another
+        run.
 
         Returns:
             False if the folder has no checkpoint.
@@ -88,10 +88,10 @@ class CheckpointLoader:
         return False
 
     def load_at(self, position: Position) -> bool:
-        """Load the checkpoint at exactly this position, for runs that resume together as a pack.
+        """Load the checkpoint at exactly this position, for runs that train together in one process (a pack).
 
         Returns:
-            False if there is no valid checkpoint at the position. Corrupt checkpoints are skipped with a message.
+            False if there is no valid checkpoint at the position. Corrupt checkpoints are skipped with a warning.
         Raises:
             CheckpointError: The checkpoint does not match this run.
         """
@@ -103,11 +103,11 @@ class CheckpointLoader:
     def remove_later_checkpoints(self) -> None:
         """Remove the recovery checkpoints that are later than the loaded checkpoint.
 
-        Call this before truncating the records, without which those checkpoints cannot be resumed. A pack may resume
-        from
-        before one run's latest checkpoint. That checkpoint would count as one of the two that are kept, and the run
-        would load
-        it when resumed outside the pack.
+        Such checkpoints exist if a pack resumes from before this run's latest checkpoint. If they stayed, they would
+        count toward the two recovery checkpoints that are kept, and the run would load them when resumed outside the
+        pack.
+
+        Call this before truncating the metric records, because a checkpoint cannot be resumed without its records.
         """
         if self.loaded is None:
             return
@@ -132,14 +132,13 @@ class CheckpointLoader:
 
     def _skip_corrupt(self, path: Path, error: CorruptCheckpointError) -> None:
         self._corrupt[path] = str(error)
-        self._log(f"{error}; skipping this file")
+        self._log(f"warning: {error}; skipping this file")
 
     def _try_load(self, path: Path, checkpoint: Checkpoint) -> bool:
         """Load a checkpoint, and return False if it is corrupt.
 
-        Corrupt checkpoints are moved aside only after another checkpoint has loaded. Otherwise, repeating the command
-        would find
-        no checkpoint, train from scratch and truncate the records.
+        Corrupt recovery checkpoints are renamed only after another checkpoint has loaded. Otherwise, repeating the
+        command would find no checkpoint, train from scratch and truncate the records.
         """
         try:
             self._load(path, checkpoint)
@@ -148,7 +147,7 @@ class CheckpointLoader:
             return False
         for corrupt_path in self._corrupt:
             if corrupt_path.parent.name == RECOVERY_FOLDER and corrupt_path.exists():
-                # It must neither count as one of the two latest nor block a new checkpoint at the same position.
+                # The file must not count as one of the two checkpoints kept, or block a new one at its position.
                 move_aside(corrupt_path, label="damaged")
         return True
 

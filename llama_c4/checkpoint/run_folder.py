@@ -1,4 +1,4 @@
-"""The run folder: one process at a time claims it for writing, and any process can read it at any time.
+"""The run folder: one process at a time claims (locks) it for writing, and any process can read it at any time.
 
     .lock              held by the training process (runtime/folder_lock.py)
     config.yaml        the resolved, self-contained config
@@ -8,8 +8,10 @@
     metrics.jsonl      metric records (metrics package)
     run.log            the human-readable log
     result.json        the final result
-    best.json          the best validation on the subset
+    best.json          the best periodic validation result
     final.pt, checkpoints/, rescue/    checkpoints (store.py)
+
+An attempt is one start or resumption of the run. Its recipe is the set of settings that affect the result.
 
 Every file is written atomically or line by line, so the same command can resume a run that was killed at any point.
 Does not import torch.
@@ -72,7 +74,7 @@ class RunFolder:
     """
 
     def __init__(self, path: Path, *, lock: FolderLock, run_id: str, is_new: bool, is_finished: bool) -> None:
-        """Use `RunFolder.claim`."""
+        """Wrap a folder that is already locked. Call `RunFolder.claim` instead of this constructor."""
         self.path = path
         self.run_id = run_id
         self.is_new = is_new
@@ -96,13 +98,14 @@ class RunFolder:
         Args:
             config_yaml: The resolved config, written if the folder is new. A resumed folder keeps its config until
                 `record_start`.
-            differences: Lists the recipe settings in which a config.yaml differs from this run, as "key: saved →
-                requested".
-            on_finished: If the same run has finished, `refuse` raises, and `skip` sets `is_finished` and changes
-                nothing. `restart` moves any finished run to NAME.old-1, NAME.old-2, … and starts in an empty folder.
-            extend: Resume with a larger budget, whether or not the run has finished.
-            can_extend: Checks whether the run with a given config.yaml could be extended, so that errors can suggest
-                it.
+            differences: Given the path of a config.yaml, lists the recipe settings that differ from this run's, each as
+                "key: saved → requested".
+            on_finished: The policy for a finished run. If the same run has finished, `refuse` raises an error, and
+                `skip` sets `is_finished` and changes nothing. `restart` moves any finished run to NAME.old-1,
+                NAME.old-2, … and starts in an empty folder.
+            extend: Resume with a larger token budget, whether or not the run has finished.
+            can_extend: Given the path of a config.yaml, checks whether that run could be extended. Used only to suggest
+                `training.extend` in error messages.
         Raises:
             CheckpointError: The folder is in use, is not a run folder, cannot be created or has a different recipe, or
                 the run has finished and `on_finished` is `refuse`.
@@ -169,7 +172,7 @@ class RunFolder:
     ) -> None:
         """Write this attempt's config.yaml and append a line to lineage.jsonl, after any checkpoint has been loaded.
 
-        The result of an earlier attempt (diverged, or with a smaller budget) is kept as result.json.old-1, ….
+        If an earlier attempt left a result.json, the file is kept as result.json.old-N.
 
         Args:
             code_version: The llama_c4 version, with the commit if known.
@@ -178,7 +181,7 @@ class RunFolder:
             sequences: The number of sequences consumed before this attempt.
             machine_changes: The machine settings that differ from the checkpoint's, as "key: saved → current".
             is_extended: True if the budget has grown.
-            digests: Hashes of inputs other than the settings that determine the results, each stored under its own key.
+            digests: Name → hash of an input such as the initial weights or the data order. Each is added to the line.
         """
         if (self.path / RESULT_FILE).exists():
             move_aside(self.path / RESULT_FILE, label=_OLD_LABEL)
@@ -212,8 +215,8 @@ class RunFolder:
             total_targets: Prediction targets in the training plan, or None if not yet known.
         """
         last_state, written_at = self._last_status
-        is_change = state != last_state
-        if not is_change and time.monotonic() - written_at < _STATUS_INTERVAL_SECONDS:
+        has_state_changed = state != last_state
+        if not has_state_changed and time.monotonic() - written_at < _STATUS_INTERVAL_SECONDS:
             return
         status = {
             "state": state,
@@ -227,7 +230,7 @@ class RunFolder:
             "run_id": self.run_id,
         }
         try:
-            write_json(self.path / STATUS_FILE, status, durable=is_change)
+            write_json(self.path / STATUS_FILE, status, durable=has_state_changed)
         except TrainingError:
             if state not in ("failed", "diverged"):
                 raise
@@ -262,7 +265,8 @@ def read_status(path: Path) -> dict[str, Any]:
     status = read_json(path / STATUS_FILE)
     if not isinstance(status, dict) or not {"state", "run_id"} <= set(status):
         raise CheckpointError(
-            f"{path / STATUS_FILE}: state or run_id is missing. The file was edited; restore the original."
+            f"{path / STATUS_FILE}: state or run_id is missing. The file was modified after llama_c4 wrote it; "
+            "restore the original."
         )
     return status
 

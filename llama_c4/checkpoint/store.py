@@ -1,8 +1,8 @@
 """Decide when checkpoints are due, and write them to the run folder.
 
-    final.pt                        the final checkpoint; policies final, interval and explicit
-    checkpoints/epoch-0004/         an epoch checkpoint (epoch_checkpoint.py); policies interval and explicit
-    rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run; all policies
+    final.pt                        the final checkpoint, unless `training.checkpoint_policy` is `none`
+    checkpoints/epoch-0004/         an epoch checkpoint (epoch_checkpoint.py), if the policy is `interval` or `explicit`
+    rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run, under every policy
 
 Checkpoints are written atomically and never modified. Periodic recovery checkpoints are written asynchronously. All
 other checkpoints, including the recovery checkpoint of a stopping run, are written synchronously.
@@ -65,9 +65,10 @@ class CheckpointStore:
         Args:
             weights: Returns the state dict of a single model, for epoch checkpoints.
             kind: The checkpoint kind, `ordinary` or `packed`.
-            worker_weights: Returns the state dict of every packed worker, for epoch checkpoints.
+            worker_weights: Returns each worker's state dict in simulated decentralized training, for epoch checkpoints.
             saving: The context in which training blocks on a save, so that this time is not counted as training.
-            broadcast: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which contribute state.
+            broadcast: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which must take part in
+                gathering the state.
         Raises:
             ConfigError: A requested checkpoint epoch does not exist.
         """
@@ -84,7 +85,7 @@ class CheckpointStore:
         self._has_logged_low_memory = False
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
-        """Save an epoch checkpoint if this update ends a selected epoch. Call this after the update's probes."""
+        """Save an epoch checkpoint if this update ends a selected epoch. Call this after the evaluations."""
         if update.ends_epoch and update.epoch in self._checkpoint_epochs:
             self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
 
@@ -112,7 +113,8 @@ class CheckpointStore:
             if not self._writer.start(state_dicts, write):
                 if not self._has_logged_low_memory:
                     self._log(
-                        "not enough memory for asynchronous checkpointing; recovery checkpoints will block training"
+                        "warning: not enough memory for asynchronous checkpointing; "
+                        "recovery checkpoints will block training"
                     )
                 self._has_logged_low_memory = True
                 write(state_dicts)
@@ -127,7 +129,7 @@ class CheckpointStore:
 
     def _write_recovery(self, position: Position, state_dicts: Mapping[str, Any]) -> Path:
         path = get_recovery_path(self._dir, position)
-        # Replace any checkpoint at the same position, because probes may have run since it was saved.
+        # Replace any checkpoint at the same position, because evaluations may have run since it was saved.
         self._write_file(path, position, state_dicts)
         others = [other for other in list_recovery_checkpoints(self._dir) if other != path]
         for outdated in others[:-1]:
@@ -148,12 +150,12 @@ class CheckpointStore:
         try:
             self._writer.wait()
         except TrainingError as error:
-            self._log(str(error))
+            self._log(f"warning: {error}")
 
     def save_final(self, progress: Progress) -> None:
         """Write final.pt after the last update, unless the policy is `none`.
 
-        The final.pt of a smaller budget is kept as `final-update-NNNNNNNN.pt`.
+        If the run was extended, its previous final.pt is kept as `final-update-NNNNNNNN.pt`.
         """
         path, position = self._dir / FINAL_FILE, _to_position(progress)
         with self._blocking_save_logging_errors():
@@ -172,7 +174,7 @@ class CheckpointStore:
 
     @contextmanager
     def _blocking_save(self) -> Iterator[None]:
-        """Block training after waiting for the pending write, whose error is re-raised."""
+        """Enter the `saving` context and wait for the pending asynchronous write, re-raising its error."""
         with self._saving():
             self._writer.wait()
             yield
@@ -216,7 +218,7 @@ class CheckpointStore:
             checkpoint = verify_epoch_checkpoint(path) if path.is_dir() else verify_checkpoint(path)
         except CheckpointError as error:
             moved = move_aside(path, label="damaged")
-            self._log(f"{error}; moved to {moved.name}")
+            self._log(f"warning: {error}; moved to {moved.name}")
             return True
         saved = Position.from_json(checkpoint.progress, file=str(path))
         if saved == position:
@@ -228,7 +230,7 @@ class CheckpointStore:
 
     @contextmanager
     def _explain_save_errors(self, path: Path) -> Iterator[None]:
-        """Add the latest intact checkpoint to the error of a failed save."""
+        """Extend the error message of a failed save with the path of the latest intact checkpoint."""
         try:
             yield
         except DivergedError:  # detected while collecting the state; not a write error

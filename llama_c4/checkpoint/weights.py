@@ -1,4 +1,7 @@
-"""Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file."""
+"""Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file.
+
+Packed workers are the model replicas of simulated decentralized training.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class Weights:
     workers: Mapping[int, Mapping[str, Tensor]]
 
     def select(self, worker: int | None) -> Mapping[str, Tensor]:
-        """Return a packed worker's weights or, for None, the single model's weights or the workers' mean.
+        """Return one packed worker's weights. With `worker=None`, return `weights`.
 
         Raises:
             CheckpointError: There is no such worker.
@@ -41,7 +44,7 @@ class Weights:
         if worker is None:
             return self.weights
         if not self.workers:
-            raise CheckpointError(f"{self.path}: holds a single model without workers; omit the worker")
+            raise CheckpointError(f"{self.path}: this is a single model without workers; do not select a worker")
         if worker not in self.workers:
             available = ", ".join(map(str, self.workers))
             raise CheckpointError(
@@ -75,7 +78,7 @@ def load_weights(path: Path) -> StoredWeights:
     epoch_folder = next((p for p in list(path.parents)[:2] if (p / STATE_FILE).is_file()), None)
     if epoch_folder is not None and path.name != STATE_FILE:
         raise CheckpointError(
-            f"{path}: is inside an epoch checkpoint; pass {epoch_folder} instead, with --worker K to select a worker"
+            f"{path} is inside an epoch checkpoint; pass {epoch_folder} instead, with --worker K to select a worker"
         )
     if path.is_file():
         return _extract_weights(path, read_checkpoint(path))
@@ -109,7 +112,7 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
         except CorruptCheckpointError as error:
             errors.append(str(error))
     listed = "".join(f"\n  {message}" for message in errors)
-    no_checkpoint = "has no checkpoint; pass a run that has trained, an epoch checkpoint or a checkpoint file"
+    no_checkpoint = "no checkpoint found; pass a run that has trained, an epoch checkpoint or a checkpoint file"
     if (run_dir / RESULT_FILE).is_file():
         overrides = "run.on_finished=restart training.checkpoint_policy=final"
         no_checkpoint = f"the run finished without keeping a checkpoint; to get one, train it again with {overrides}"

@@ -1,4 +1,8 @@
-"""Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run."""
+"""Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run.
+
+Packed workers are the model replicas of simulated decentralized training, batched on one device. A recipe is the set of
+settings that affect the result, apart from the seeds. A target is a predicted token.
+"""
 
 from __future__ import annotations
 
@@ -60,12 +64,11 @@ from llama_c4.training_plan import TrainingPlan, Update
 Engine = SyncEngine | FullBatchEngine | PackedEngine
 
 CUDA_GRAPH_MAX_TARGETS = 2**14
-"""Largest number of targets per forward pass for which `runtime.cuda_graph=auto` assumes that launch overhead
-dominates.
+"""`runtime.cuda_graph=auto` uses CUDA graphs for forward passes of up to this many targets, which are launch-bound.
 
-A compiled micro-step of the 20m model has 318 kernel launches, which took 7 ms on one core. An H200 at the forecast 1.9
-million targets per second processes 13,000 targets in that time. Larger models do more work per launch, and a CUDA
-graph costs almost nothing when the run is not launch-bound.
+A compiled micro-step of the 20m model has 318 kernel launches, which took 7 ms on one CPU core. At a forecast 1.9
+million targets per second, an H200 processes 13,000 targets in that time. Larger models do more work per launch, but a
+CUDA graph costs almost nothing when the run is not launch-bound.
 """
 
 
@@ -77,12 +80,12 @@ def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -
     """
     if isinstance(config.trainer, FullBatchConfig):
         return config.training.micro_batch_size
-    batch = config.training.batch_tokens // config.model.context_length
-    return min(config.training.micro_batch_size, -(-batch // ranks.size))
+    batch_sequences = config.training.batch_tokens // config.model.context_length
+    return min(config.training.micro_batch_size, -(-batch_sequences // ranks.size))
 
 
 def count_micro_step_blocks(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
-    """Count the sequences that a full micro-step reads, over all ranks and all workers that split the stream."""
+    """Count the blocks (sequences) that a full micro-step reads, over all ranks and workers that split the stream."""
     return resolve_micro_batch_size(config, ranks) * ranks.size * num_data_shards(config.topology)
 
 
@@ -92,7 +95,7 @@ def set_up_run(
     """Build the runtime of a training run, and fit the configuration to the device's memory.
 
     Args:
-        folder: The run folder; a run that resumes from it keeps its MKL kernels.
+        folder: The run folder. If the run resumes and was started with MKL's AVX-512 kernels, they are selected again.
     Raises:
         ConfigError: The machine does not support a setting.
     """
@@ -113,7 +116,7 @@ def _resumes_with_avx512(config: RunConfig, folder: Path) -> bool:
 
 
 def build_exact_runtime(config: RunConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Runtime:
-    """Build the runtime for exactly this configuration, as benchmarks need it. Raises as `set_up_run`."""
+    """Build the runtime without fitting the config to memory, for benchmarks. Raises the errors of `set_up_run`."""
     return _resolve_cuda_graph(config, build_runtime(config.runtime, ranks=ranks))
 
 
@@ -146,8 +149,8 @@ def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPl
         stream = open_stream(seed=require_scalar(seed))
         if ranks.size == 1:
             return stream
-        size, length = resolve_micro_batch_size(config, ranks), config.model.context_length
-        return RankStream(stream, rank=ranks.rank, micro_batch_size=size, context_length=length)
+        micro_batch_size, context_length = resolve_micro_batch_size(config, ranks), config.model.context_length
+        return RankStream(stream, rank=ranks.rank, micro_batch_size=micro_batch_size, context_length=context_length)
     if topology.streams == "separate":
         return SeparateStreams(
             [open_stream(seed=worker_seed) for worker_seed in broadcast_to_workers(seed, topology.num_workers)]
@@ -173,25 +176,28 @@ def open_trained_cache(config: RunConfig, identity: str | None, *, checkpoint: P
         return cache
     if identity in {cache.identity, *cache.ancestors}:
         return cache
-    listed = "".join(f"\n  {d}" for d in compare_cache(cache, config.data, vocab_size=config.model.vocab_size))
+    differences = "".join(f"\n  {d}" for d in compare_cache(cache, config.data, vocab_size=config.model.vocab_size))
     raise CheckpointError(
         f"{checkpoint}: trained on token cache {identity[:16]}…, but {cache.path} is cache "
-        f"{cache.identity[:16]}…{listed and ', prepared with different settings:'}{listed}\n"
+        f"{cache.identity[:16]}…{differences and ', prepared with different settings:'}{differences}\n"
         f"Set data.cache_dir to the cache used for training{_format_rebuild_hint(config)}"
     )
 
 
 def _find_cache_folder(config: RunConfig, checkpoint: Path) -> Path:
-    """Resolve `data.cache_dir` relative to the working directory or, failing that, to the run's launch directory."""
-    cache_dir, run_dir, configured = Path(config.data.cache_dir), find_run_folder(checkpoint), run_folder(config)
+    """Resolve `data.cache_dir` against the working directory or, failing that, the run's launch directory.
+
+    The launch directory is found by stripping the configured (relative) run folder from the end of its actual path.
+    """
+    cache_dir, run_dir, configured_dir = Path(config.data.cache_dir), find_run_folder(checkpoint), run_folder(config)
     if (
         cache_dir.exists()
         or run_dir is None
-        or configured.is_absolute()
-        or run_dir.absolute().parts[-len(configured.parts) :] != configured.parts
+        or configured_dir.is_absolute()
+        or run_dir.absolute().parts[-len(configured_dir.parts) :] != configured_dir.parts
     ):
         return cache_dir
-    in_launch_dir = run_dir.absolute().parents[len(configured.parts) - 1] / cache_dir
+    in_launch_dir = run_dir.absolute().parents[len(configured_dir.parts) - 1] / cache_dir
     return in_launch_dir if in_launch_dir.exists() else cache_dir
 
 
@@ -222,7 +228,7 @@ def build_run_model(config: RunConfig, runtime: Runtime) -> LanguageModel:
 
 
 def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | None) -> Llama:
-    """Build a model of `workers` packed workers, each initialized from its seed, or a single model for None.
+    """Build a model of `workers` packed workers, each initialized from its seed. `workers=None` builds a plain model.
 
     Raises:
         ConfigError: The attention backend is not available, or the architecture is not Llama.
@@ -258,12 +264,13 @@ def build_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Eng
         return build_packed_engine(config, config.topology, runtime, plan)
     model = build_run_model(config, runtime)
     optimizer = build_optimizer(config.optim, model, kernel=runtime.optimizer_kernel, num_updates=plan.num_updates)
-    grad_clip, size = require_scalar(config.optim.grad_clip), resolve_micro_batch_size(config, runtime.ranks)
-    shape = (size, config.model.context_length)
+    grad_clip = require_scalar(config.optim.grad_clip)
+    micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)
+    shape = (micro_batch_size, config.model.context_length)
     if not isinstance(config.trainer, FullBatchConfig):
         engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
         return engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
-    num_micro_batches = -(-plan.batch_blocks // size)
+    num_micro_batches = -(-plan.batch_blocks // micro_batch_size)
     return (GraphedFullBatchEngine if runtime.cuda_graph else FullBatchEngine)(
         model,
         optimizer,
@@ -312,7 +319,11 @@ def _build_gamma_schedule(
 
 
 def select_validated_models(topology: TopologyConfig, evaluation: EvaluationConfig) -> ValidationScope:
-    """Select the models to validate: the mean model and, if requested, each worker. Without mixing, only workers."""
+    """Select which models to validate.
+
+    A packed run validates the mean of its workers' weights, and also each worker if `evaluation.per_worker` is set. If
+    the workers are independent (no gossip averaging), only the individual workers are validated.
+    """
     if not isinstance(topology, PackedConfig):
         return ValidationScope()
     is_mixing = topology.name != "identity"

@@ -1,4 +1,4 @@
-"""Checks before a run starts: whether it has finished, and whether its token cache fits. Does not import torch."""
+"""Check before a run starts whether it has finished and whether its token cache is usable. Does not import torch."""
 
 from __future__ import annotations
 
@@ -66,7 +66,11 @@ class RunInputs:
 
 
 def is_finished(config: RunConfig, folder: Path) -> bool:
-    """Check, without writing, if the run has finished in `folder`. Raises CheckpointError if it cannot run there."""
+    """Check whether the run has finished in `folder`, without writing anything.
+
+    Raises:
+        CheckpointError: The run cannot use the folder, for example because the folder holds another run.
+    """
     check_usable(folder)
     if not (folder / CONFIG_FILE).exists():
         return False
@@ -80,20 +84,26 @@ def is_finished(config: RunConfig, folder: Path) -> bool:
 
 
 def can_extend(saved: Path, config: RunConfig) -> bool:
-    """Check whether the run with a saved config.yaml can be extended to the budget of `config`."""
+    """Check whether the run whose config.yaml is at `saved` can be extended to the token budget of `config`.
+
+    The new budget must be larger, and the saved run must not have finished with a decayed learning rate.
+    """
     try:
         saved_config = load_config(saved, ["training.extend=true"])
     except ConfigError:
         return False
-    total, batch = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
-    has_decayed = (saved.parent / RESULT_FILE).exists() and total != last_extensible_target(
-        saved_config.lr_schedule, batch_tokens=batch, total_targets=total
+    saved_total, batch_tokens = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
+    has_decayed = (saved.parent / RESULT_FILE).exists() and saved_total != last_extensible_target(
+        saved_config.lr_schedule, batch_tokens=batch_tokens, total_targets=saved_total
     )
-    return total < build_run_plan(config).total_targets and not has_decayed
+    return saved_total < build_run_plan(config).total_targets and not has_decayed
 
 
 def is_done(config: RunConfig) -> bool:
-    """Check whether a run has finished and will not be restarted. Errors are reported when the run starts."""
+    """Check whether a run has finished and will not be restarted.
+
+    If the check fails, return False: the same error is raised when the run starts.
+    """
     try:
         return config.run.on_finished != "restart" and is_finished(config, run_folder(config))
     except UserError:
@@ -121,7 +131,8 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
         suggestion = format_prepare_command(args, {"data.cache_dir": _suggest_cache_dir(config)} if is_mismatch else {})
         raise DataError(str(error).replace(command, suggestion)) from None
     keys = {arg.partition("=")[0] for arg in args}
-    if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:  # a bare cache_dir is used as is
+    # If the command names only a cache and not its source, use the cache without looking for changes to the source.
+    if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:
         for line in find_source_changes(inputs.cache, config.data):
             _warn_once(line)
     for warning in split_warnings(inputs.cache):
@@ -129,9 +140,9 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
     return inputs
 
 
-def _drop_plus(text: str) -> str:
+def _drop_plus(override: str) -> str:
     """Remove `+` from an override unless it is required, as it is for custom groups and variables."""
-    return text.lstrip("+") if text.lstrip("+").partition("=")[0] in {*leaves(), *group_choices()} else text
+    return override.lstrip("+") if override.lstrip("+").partition("=")[0] in {*leaves(), *group_choices()} else override
 
 
 @cache
@@ -163,19 +174,22 @@ def format_prepare_command(overrides: Sequence[str], changes: Mapping[str, Any])
         overrides: The run's command-line overrides.
         changes: Dotted key → new value.
     """
-    kept = [arg for arg in _select_data_overrides([*overrides]) if arg.partition("=")[0] not in changes]
-    changed = [format_override(key, value) for key, value in changes.items()]
+    base_args = [arg for arg in _select_data_overrides([*overrides]) if arg.partition("=")[0] not in changes]
+    changed_args = [format_override(key, value) for key, value in changes.items()]
     if "data.cache_dir" not in changes:
-        return _join_prepare_command([*kept, *changed])
-    # The new folder has no cache to read defaults from, so spell out the old cache's settings that are needed.
+        return _join_prepare_command([*base_args, *changed_args])
+    # The new folder has no cache to read defaults from, so pass the old cache's settings explicitly. The loop below
+    # drops each setting that makes no difference to the composed config.
     cache_settings = [arg.lstrip("+") for arg in list_cache_overrides(overrides)]
     cache_settings = [arg for arg in cache_settings if arg.partition("=")[0] not in changes]
-    expected = compose_config([*kept, *cache_settings, *changed])
+    expected = compose_config([*base_args, *cache_settings, *changed_args])
     for arg in cache_settings:
         reduced = [other for other in cache_settings if other != arg]
         with suppress(ConfigError):
-            cache_settings = reduced if compose_config([*kept, *reduced, *changed]) == expected else cache_settings
-    return _join_prepare_command([*kept, *cache_settings, *changed])
+            cache_settings = (
+                reduced if compose_config([*base_args, *reduced, *changed_args]) == expected else cache_settings
+            )
+    return _join_prepare_command([*base_args, *cache_settings, *changed_args])
 
 
 def _select_data_overrides(overrides: list[str]) -> list[str]:
@@ -230,12 +244,17 @@ def open_run_cache(config: RunConfig, *, command: str | None = None) -> TokenCac
     return cache
 
 
-def _compute_budget_multiplier(overrides: Sequence[str], total: int) -> Fraction | int:
-    """Return the run's budget per token of a `training.total_tokens` override, which a `control=` choice may scale."""
+def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> Fraction | int:
+    """Return the ratio of the run's token budget to the value of a `training.total_tokens` override.
+
+    The ratio is 1 unless a `control=` choice (a control run for full-batch training) rescales the budget.
+    """
     if not any(arg.lstrip("+").startswith("control=") for arg in overrides):
         return 1
-    budget = [*_build_budget_resets(overrides), f"{TOTAL_TOKENS_KEY}={total}"]
-    return Fraction(compose_config([*overrides, *budget]).training.total_tokens or total, total)
+    budget_overrides = [*_build_budget_resets(overrides), f"{TOTAL_TOKENS_KEY}={total_targets}"]
+    return Fraction(
+        compose_config([*overrides, *budget_overrides]).training.total_tokens or total_targets, total_targets
+    )
 
 
 def _build_budget_resets(overrides: Sequence[str]) -> list[str]:

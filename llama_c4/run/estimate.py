@@ -1,4 +1,8 @@
-"""Derive a run's training plan and memory estimate from its config. Does not import torch."""
+"""Derive a run's training plan and memory estimate from its config. Does not import torch.
+
+The recipe is the set of settings that affect the result, apart from the seeds. A fixed set is a fixed subset of the
+training data that the run reads repeatedly.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,9 @@ def build_run_plan(config: RunConfig) -> TrainingPlan:
 
 
 def build_benchmark_plan(config: RunConfig) -> TrainingPlan:
-    """Build the training plan without checking scheduled events, which a short benchmark need not reach.
+    """Build the training plan without checking that the run reaches its scheduled steps and checkpoint epochs.
+
+    A short benchmark does not need to reach them.
 
     Raises:
         ConfigError: The budget, epochs and batch size are inconsistent.
@@ -55,13 +61,13 @@ def build_benchmark_plan(config: RunConfig) -> TrainingPlan:
         context_length=config.model.context_length,
         num_workers=num_data_shards(config.topology),
     )
-    misaligned = next((end for end in plan.boundaries if end % plan.batch_blocks), None)
-    if is_batch_whole_set(config.data, config.training) and misaligned is not None:
-        fixed = config.data.fixed_tokens
+    misaligned_end = next((end for end in plan.boundaries if end % plan.batch_blocks), None)
+    if is_batch_whole_set(config.data, config.training) and misaligned_end is not None:
+        fixed_tokens = config.data.fixed_tokens
         raise ConfigError(
-            f"data.fixed_tokens={fixed}: an epoch ends after {misaligned * plan.context_length} targets, in the middle "
-            f"of a pass, so that update would not cover the whole fixed set. Set training.epoch_tokens and "
-            f"training.total_tokens to multiples of {fixed}."
+            f"data.fixed_tokens={fixed_tokens}: an epoch ends after {misaligned_end * plan.context_length} targets, "
+            "in the middle of a pass, so the epoch's last update would not cover the whole fixed set. Set "
+            f"training.epoch_tokens and training.total_tokens to multiples of {fixed_tokens}."
         )
     return plan
 
@@ -83,7 +89,7 @@ def check_job(config: RunConfig) -> None:
 
 
 def check_optimizer(optim: OptimConfig) -> None:
-    """Import and test a custom optimizer class. Imports torch only in that case.
+    """Import and validate the optimizer class if it is a custom one. Otherwise, do nothing and do not import torch.
 
     Raises:
         ConfigError: The class cannot be imported or used.
@@ -117,7 +123,7 @@ def is_batch_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
 
 
 def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
-    """Resolve `runtime.loss` to a cross-entropy implementation. `auto` follows benchmark results."""
+    """Resolve `runtime.loss` to a cross-entropy implementation. `auto` chooses by device type and logits shape."""
     if config.runtime.loss != "auto":
         return config.runtime.loss
     return choose_loss(
@@ -129,14 +135,15 @@ def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain"
 
 
 def estimate_run_memory(config: RunConfig, device_type: str) -> int:
-    """Estimate the peak tensor memory of training or of validating one sequence, within a third.
+    """Estimate the peak tensor memory in bytes, to about ±33%: the larger of training and validating one sequence.
 
-    `auto` assumes a GPU with bfloat16 and a working compiler; `run.memory_fit.resolve_auto` substitutes a known device.
+    Settings that are still `auto` assume bfloat16 support on a GPU and a working compiler. If the device is known, pass
+    the config through `run.memory_fit.resolve_auto` first.
     """
     precision = _assume_precision(config, device_type)
-    measured = measured_dynamics(config.dynamics)
+    measurements = measured_dynamics(config.dynamics)
     batch_sequences = max(1, config.training.batch_tokens // config.model.context_length)
-    training = estimate_memory_bytes(
+    training_bytes = estimate_memory_bytes(
         config.model,
         micro_batch_size=min(batch_sequences, config.training.micro_batch_size),
         precision=precision,
@@ -147,8 +154,8 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
         batch_workers=should_batch_workers(config.runtime, device_type),
         recompute=config.runtime.recompute,
     )
-    training += additional_memory_bytes(config.model, config.trainer, measured, precision=precision)
-    return max(training, estimate_validation_memory(config, device_type, batch_size=1))
+    training_bytes += additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
+    return max(training_bytes, estimate_validation_memory(config, device_type, batch_size=1))
 
 
 def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_size: int) -> int:

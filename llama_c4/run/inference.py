@@ -1,4 +1,7 @@
-"""Load a trained model with its tokenizer, config and records, for generation and analysis."""
+"""Load a trained model with its tokenizer, config and metric records, for generation and analysis.
+
+A packed run (simulated decentralized training) has one model per worker. By default, the workers' mean is loaded.
+"""
 
 from __future__ import annotations
 
@@ -59,10 +62,13 @@ class LoadedRun:
     def __init__(self, weights: Weights, config: RunConfig, runtime: Runtime, model: LanguageModel) -> None:
         self.path, self.config, self.model = weights.path, config, model
         self.weights, self.runtime = weights, runtime
+        # The weights with their checkpoint's metadata; None if they come from a plain safetensors file.
         self.state = weights if isinstance(weights, StoredWeights) else None
 
     def take(self, worker: int | None) -> LanguageModel:
-        """Load a packed worker's weights into the model. None selects the single model or the workers' mean.
+        """Load one packed worker's weights into the model, and return the model.
+
+        With `worker=None`, load the weights of a single-model run, or the mean over the workers of a packed run.
 
         Raises:
             CheckpointError: There is no such worker.
@@ -98,8 +104,8 @@ class LoadedRun:
         """Generate a continuation of a prompt, and return the prompt followed by the continuation.
 
         The prompt starts a new document, as in training. Generation stops after `tokens` tokens or at the
-        end-of-document
-        token. When the text outgrows `config.model.context_length`, the context is cut to its most recent half.
+        end-of-document token. When the text outgrows `config.model.context_length`, the context is cut to its most
+        recent half.
 
         Args:
             text: The prompt. An empty prompt generates a document from the start.
@@ -127,11 +133,11 @@ class LoadedRun:
         return generate_text(self.model, self.tokenizer, text, sampling, runtime=self.runtime)
 
     def loss(self, text: str) -> float:
-        """Compute the mean cross-entropy of a text, in nats per target.
+        """Compute the mean cross-entropy of a text, in nats per token.
 
-        Every token of the text is a target. The first token is predicted from the document separator, and no final
-        separator
-        is scored. A text longer than `config.model.context_length` is split into independent blocks, as in validation.
+        Every token of the text is scored. The first token is predicted from the document separator, and no final
+        separator is scored. A text longer than `config.model.context_length` is split into independent sequences, as in
+        validation.
 
         Raises:
             UserError: The tokenizer is unavailable, or the text is empty.
@@ -139,11 +145,11 @@ class LoadedRun:
         return compute_text_loss(self.model, self.tokenizer, text, runtime=self.runtime)
 
     def records(self, kind: str = "train") -> list[dict[str, Any]]:
-        """Return the run's records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
+        """Return the run's metric records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
 
         Args:
-            kind: `train`, `validation` (on the subset, after every epoch), `final_validation` (on the whole split), or
-                any other kind that the run has recorded.
+            kind: `train`, `validation` (on a subset of the validation split, after every epoch), `final_validation` (on
+                the whole split), or any other kind that the run has recorded.
         Raises:
             UserError: The kind is unknown, or the weights are not inside their run folder.
         """

@@ -86,14 +86,14 @@ def translate_oom_error(runtime: Runtime) -> Iterator[None]:
 
 @final
 class Run:
-    """One attempt of a run, in its claimed folder.
+    """One attempt of a run, from its start or resumption until it ends, in a run folder that this process has locked.
 
     Attributes:
         progress: The training counters.
         logger: Writes the metric records and messages.
         checkpoint_loader: Loads the checkpoint to resume from.
         store: Saves new checkpoints.
-        probes: The evaluations and measurements that run between updates.
+        probes: The callbacks that evaluate and measure the model between updates.
     """
 
     def __init__(
@@ -113,10 +113,11 @@ class Run:
         """Set up logging, checkpointing and probes.
 
         Args:
-            engine: The engine, or the lane of a pack, that is checkpointed and evaluated.
-            clock: Started with the process.
+            engine: The engine to checkpoint and evaluate. If several runs train together in one process, this is the
+                run's lane (its slice of the shared engine).
+            clock: The training clock, which the caller started before building the model.
             display: The console display, if any.
-            phase: Times checkpoint saves. None uses this run's logger.
+            phase: Excludes checkpoint saves from the training time. None uses the `phase` method of this run's logger.
             recorder: The dynamics recorder, which observes the engine's updates and is checkpointed with the run.
             standalone: True if this is the command's only run.
         """
@@ -161,7 +162,7 @@ class Run:
 
     def execute(self) -> int:
         """Restore, train, evaluate and write the result. Return the exit code; status.json records the outcome."""
-        code = 1
+        exit_code = 1
         try:
             with self.record_failures():
                 try:
@@ -181,17 +182,17 @@ class Run:
                         probes=self.probes,
                         stop=self.stop,
                     )
-                except Stopped:  # no progress since the restored checkpoint
+                except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
                     is_done = False
-                code = self.finish() if is_done else self.handle_stop()
-            return code
+                exit_code = self.finish() if is_done else self.handle_stop()
+            return exit_code
         finally:
-            self.close(code)
+            self.close(exit_code)
 
-    def close(self, code: int) -> None:
+    def close(self, exit_code: int) -> None:
         """Wait for pending checkpoint writes and close the logger."""
         self.store.close()
-        self.logger.close(code)
+        self.logger.close(exit_code)
 
     def _restore(self) -> None:
         """Load the latest checkpoint, if any, and broadcast its path to the other ranks."""
@@ -201,7 +202,7 @@ class Run:
         self.begin()
 
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None:
-        """Check that a full-batch run is reproducible, and broadcast the calibration to the other ranks."""
+        """Check that a full-batch run is reproducible, and broadcast its gradient accumulator's calibration."""
         trainer = self.config.trainer
         assert isinstance(trainer, FullBatchConfig)
         try:
@@ -259,7 +260,7 @@ class Run:
             self.logger.message(message)
 
     def finish(self) -> int:
-        """Evaluate the whole validation split and write the result, after the last update and final.pt."""
+        """Evaluate the whole validation split and write result.json. Call this after final.pt has been saved."""
         record: dict[str, Any] = {}
         sums = None
         if self.config.evaluation.full_at_end:
@@ -293,7 +294,7 @@ class Run:
             self.logger.message(f"warning: no text samples were generated: {type(error).__name__}: {error}")
 
     def _log_dynamics_time(self) -> None:
-        """Log the number of dynamics rows, and each statistic's time in seconds and as a share of the run."""
+        """Log the number of dynamics records, and each statistic's time in seconds and as a fraction of the run."""
         if self.recorder is None or not (seconds := self.recorder.seconds()):
             return
         elapsed = self.logger.elapsed_seconds
@@ -350,7 +351,7 @@ class Run:
 
     @property
     def _targets(self) -> int:
-        """Prediction targets consumed."""
+        """The number of targets (predicted tokens) that the run has trained on."""
         return self.progress.sequences * self.plan.context_length
 
     def _write_best(self, record: dict[str, Any] | None) -> None:
@@ -366,10 +367,10 @@ class Run:
         return sorted({*self.engine.diverged, *(i for i, loss in losses if not math.isfinite(loss))})
 
     def _build_result(self, record: dict[str, Any]) -> dict[str, Any]:
-        measured = {name: record.get(name) for name in ("loss", "perplexity", "bits_per_byte", "num_targets")}
+        final_metrics = {name: record.get(name) for name in ("loss", "perplexity", "bits_per_byte", "num_targets")}
         return {
             "status": "finished",
-            **measured,
+            **final_metrics,
             **{name: value for name, value in record.items() if name.startswith("worker_")},
             **({"diverged_workers": diverged} if (diverged := self._list_diverged_workers(record)) else {}),
             "entropy_floor": self.cache.entropy_floor,

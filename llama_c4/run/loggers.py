@@ -22,7 +22,7 @@ def check_loggers(logging: LoggingConfig) -> None:
         _require_package("tensorboard", "logger=tensorboard (logging.tensorboard=true)")
     if (mode := resolve_mode(logging.wandb)) == "off":
         return
-    apply_settings(WandbRun(id=read_variable("id") or "", mode=mode), logging.wandb)  # validates what it reads
+    apply_settings(WandbRun(id=read_variable("id") or "", mode=mode), logging.wandb)  # raises if invalid
     if sweep_id := read_variable("sweep_id"):
         _require_package("wandb", f"WANDB_SWEEP_ID={sweep_id}")
         read_sweep_parameters()
@@ -48,8 +48,8 @@ def open_sinks(
     """Open the loggers that the config and the environment select.
 
     Args:
-        standalone: Whether this is the command's only run.
-        written: Returns the number of records so far, over all attempts.
+        standalone: True if this is the command's only run.
+        written: Returns the number of metric records written so far, including those from before a resume.
         log: Reports a warning.
     """
     sinks: list[ExternalSink] = []
@@ -60,7 +60,9 @@ def open_sinks(
     settings = config.logging.wandb
     run = resolve_run(settings, folder.path, run_id=folder.run_id, standalone=standalone)
     if (sweep_id := read_variable("sweep_id")) and (run is None or run.sweep_id != sweep_id):
-        reason = "logging.wandb.mode or WANDB_MODE turns W&B off" if run is None else "a point must be a single run"
+        reason = (
+            "logging.wandb.mode or WANDB_MODE turns W&B off" if run is None else "a sweep trial must be a single run"
+        )
         log(f"warning: WANDB_SWEEP_ID={sweep_id}: this run does not report to the sweep, because {reason}.")
     if run is None:
         return sinks
@@ -68,9 +70,9 @@ def open_sinks(
         if (value := getattr(settings, key)) not in (None, getattr(run, key)):
             log(f"warning: logging.wandb.{key}={value}: using the sweep's {key} {getattr(run, key)} instead.")
     if (requested_id := read_variable("id")) not in (None, run.id):
-        log(f"WANDB_RUN_ID={requested_id} applies to a single new run; this run logs to {run.id}.")
-    stored = load_run(folder.path, run_id=folder.run_id)
-    is_new = stored is None or stored.address != run.address
+        log(f"warning: WANDB_RUN_ID={requested_id} applies only to a single new run; this run logs to {run.id}.")
+    stored_run = load_run(folder.path, run_id=folder.run_id)
+    is_new = stored_run is None or stored_run.address != run.address
     save_run(folder.path, run)
-    tree = dataclasses.asdict(cast("Any", config))
-    return [*sinks, WandbSink(folder.path, run, config=tree, count_records=written, message=log, is_new=is_new)]
+    config_dict = dataclasses.asdict(cast("Any", config))
+    return [*sinks, WandbSink(folder.path, run, config=config_dict, count_records=written, message=log, is_new=is_new)]

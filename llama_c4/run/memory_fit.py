@@ -1,4 +1,7 @@
-"""Fit a run into its device's memory without changing the recipe, or reject it with overrides that fit."""
+"""Fit a run into its device's memory, or reject the run and suggest overrides that would fit.
+
+Fitting never changes the recipe (the settings that affect the result).
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ from llama_c4.runtime.hardware.memory import read_total_memory
 Settings = dict[str, Any]
 """Dotted key → value."""
 
-TARGET_SHARE = 0.8
-"""Share of the memory to plan for; the rest covers estimation error, fragmentation and the CUDA context."""
+USABLE_MEMORY_FRACTION = 0.8
+"""Fraction of the memory to plan for; the rest covers estimation error, fragmentation and the CUDA context."""
 MICRO_BATCH, BATCH_WORKERS, RECOMPUTE = "training.micro_batch_size", "runtime.batch_workers", "runtime.recompute"
 EVALUATION_BATCH = "evaluation.batch_size"
 
@@ -35,30 +38,36 @@ def apply_settings(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
 
 
 def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:
-    """Substitute the runtime's precision and compilation. Use it only for estimates: the run identity may change."""
+    """Return a copy of the config with the precision and compile setting that the runtime has resolved.
+
+    Use the copy only for memory estimates, because its recipe identity (config hash) may differ from the run's.
+    """
     return apply_settings(
         config, {"runtime.precision": runtime.precision, "runtime.compile": runtime.compile_mode is not None}
     )
 
 
 def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
-    """Choose values that fit the GPU for the settings that the user left open; empty if nothing needs to change."""
+    """Choose settings that make the run fit on the GPU. Return an empty dict if nothing needs to change.
+
+    Only settings that the user has left automatic or at their default are changed.
+    """
     if runtime.device.type != "cuda" or (available := read_total_memory(runtime.device)) is None:
         return {}
-    config, budget = resolve_auto(config, runtime), TARGET_SHARE * available
-    is_open = {MICRO_BATCH: config.runtime.fit_micro_batch, BATCH_WORKERS: config.runtime.batch_workers == "auto"}
-    candidates = [settings for settings in _list_alternatives(config, runtime) if all(map(is_open.get, settings))]
-    if config.runtime.tuned_for is not None:  # its memory was measured on this GPU
+    config, budget = resolve_auto(config, runtime), USABLE_MEMORY_FRACTION * available
+    is_adjustable = {MICRO_BATCH: config.runtime.fit_micro_batch, BATCH_WORKERS: config.runtime.batch_workers == "auto"}
+    candidates = [settings for settings in _list_alternatives(config, runtime) if all(map(is_adjustable.get, settings))]
+    if config.runtime.tuned_for is not None:  # tuned settings were already measured on this GPU
         candidates = [{}]
-    # The first candidate within the budget, or else the smallest.
+    # Take the first candidate within the budget. If none fits, take the one that needs the least memory.
     chosen = min(
         candidates, key=lambda settings: max(budget, estimate_run_memory(apply_settings(config, settings), "cuda"))
     )
-    config, size = apply_settings(config, chosen), config.evaluation.batch_size
-    while size > 1 and estimate_validation_memory(config, "cuda", batch_size=size) > budget:
-        size //= 2
-    if size < config.evaluation.batch_size == compose_defaults([])["evaluation"]["batch_size"]:
-        return chosen | {EVALUATION_BATCH: size}
+    config, eval_batch_size = apply_settings(config, chosen), config.evaluation.batch_size
+    while eval_batch_size > 1 and estimate_validation_memory(config, "cuda", batch_size=eval_batch_size) > budget:
+        eval_batch_size //= 2
+    if eval_batch_size < config.evaluation.batch_size == compose_defaults([])["evaluation"]["batch_size"]:
+        return chosen | {EVALUATION_BATCH: eval_batch_size}
     return chosen
 
 
@@ -68,15 +77,21 @@ def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runti
         return config, runtime
     settings = runtime.ranks.broadcast(choose_memory_settings(config, runtime))
     config, notes = apply_settings(config, settings), list(runtime.notes)
-    memory, size = f"the GPU's {available / 2**30:.1f} GiB", config.evaluation.batch_size
+    gpu_memory, eval_batch_size = f"the GPU's {available / 2**30:.1f} GiB", config.evaluation.batch_size
     if settings:
-        notes.append(f"using {_format(settings)} to fit {memory}; the recipe is unchanged")
+        notes.append(f"using {_format(settings)} to fit {gpu_memory}; the recipe is unchanged")
     if (
-        size > 1
-        and (needed := estimate_validation_memory(resolve_auto(config, runtime), "cuda", batch_size=size)) > available
+        eval_batch_size > 1
+        and (
+            required_bytes := estimate_validation_memory(
+                resolve_auto(config, runtime), "cuda", batch_size=eval_batch_size
+            )
+        )
+        > available
     ):
         notes.append(
-            f"warning: {EVALUATION_BATCH}={size} may need {needed / 2**30:.1f} GiB, more than {memory}; lower it"
+            f"warning: {EVALUATION_BATCH}={eval_batch_size} may need {required_bytes / 2**30:.1f} GiB, "
+            f"more than {gpu_memory}; lower it"
         )
     return config, replace(
         runtime, batch_workers=settings.get(BATCH_WORKERS, runtime.batch_workers), notes=tuple(notes)
@@ -89,15 +104,15 @@ def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> 
     Args:
         share: Fraction of the device's memory that the run may use.
     Raises:
-        ConfigError: The estimate exceeds it.
+        ConfigError: The estimated memory exceeds that fraction.
     """
     config, available = resolve_auto(config, runtime), read_total_memory(runtime.device)
-    needed = estimate_run_memory(config, runtime.device.type)
-    if available is not None and needed > share * available:
+    required_bytes = estimate_run_memory(config, runtime.device.type)
+    if available is not None and required_bytes > share * available:
         raise ConfigError(
-            f"{MICRO_BATCH}={config.training.micro_batch_size} needs about {needed / 2**30:.1f} GiB on "
+            f"{MICRO_BATCH}={config.training.micro_batch_size} needs about {required_bytes / 2**30:.1f} GiB on "
             f"{runtime.device.type}, which has {available / 2**30:.1f} GiB; "
-            f"{_suggest_fix(config, runtime, TARGET_SHARE * available)}"
+            f"{_suggest_fix(config, runtime, USABLE_MEMORY_FRACTION * available)}"
         )
 
 
@@ -118,7 +133,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
 
 
 def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:
-    """Yield changes that keep the recipe, in order of preference; the first is no change."""
+    """Yield settings that save memory without changing the recipe, best first. The first is empty (no change)."""
     sequential = {BATCH_WORKERS: False} if runtime.batch_workers and num_workers(config.topology) else {}
     has_fixed_size = isinstance(config.trainer, FullBatchConfig) or num_data_shards(config.topology) > 1
     for recompute in ({}, {RECOMPUTE: True}):

@@ -1,4 +1,4 @@
-"""Find the tokenizer of a trained model, and store it with a dataset export."""
+"""Find the tokenizer of a trained model, and serialize it for a dataset export."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ EOS_TOKENS = ("<|endoftext|>", "</s>")
 def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
     """Load the tokenizer that was exported with the weights, or else the tokenizer of the token cache.
 
-    Token files come without a tokenizer. For them, a tokenizer.json in the run folder is used, or GPT-2's is downloaded
-    if documents begin with GPT-2's end-of-text token.
+    Pre-tokenized data (token files) comes without a tokenizer. In that case, use the tokenizer.json in the run folder.
+    If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.
 
     Raises:
         DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
@@ -40,7 +40,10 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
     if isinstance(data, TokenFilesConfig):
         return _load_for_token_files(data, folder / TOKENIZER_FILE, vocab_size=config.model.vocab_size)
     if not isinstance(data, TextConfig):
-        raise DataError(f"{weights.path}: was trained on data={data.name}, which has no text; use a run on text")
+        raise DataError(
+            f"{weights.path} was trained on data={data.name}, which has no text or tokenizer. "
+            "Use a model that was trained on text."
+        )
     if identity is None and (folder / TOKENIZER_FILE).is_file():
         return read_tokenizer(folder, eos_token=data.eos_token)
     cache = open_trained_cache(config, identity, checkpoint=weights.path)
@@ -49,7 +52,7 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
 
 def serialize_tokenizer(tokenizer: Tokenizer) -> dict[str, bytes]:
     """Serialize a tokenizer so that `find_tokenizer` restores exactly its encoding: file name → content."""
-    whole = tokenizer.is_whole is not False
+    whole = tokenizer.is_whole is not False  # how added tokens are matched; see `Tokenizer.is_whole`
     info = {"fingerprint": tokenizer.fingerprint, "eos_token": tokenizer.eos_token, "whole": whole}
     return {TOKENIZER_FILE: tokenizer.data, TOKENIZER_INFO_FILE: format_strict_json(info).encode()}
 
@@ -61,7 +64,10 @@ def _read_exported(folder: Path) -> Tokenizer:
         tokenizer = read_tokenizer(folder, eos_token=str(info["eos_token"]), whole=bool(info["whole"]))
         if tokenizer.fingerprint == info["fingerprint"]:
             return tokenizer
-    raise DataError(f"{path}: does not match a {TOKENIZER_FILE} next to it; copy or download both files again")
+    raise DataError(
+        f"{path}: the {TOKENIZER_FILE} next to this file is missing or does not match it. "
+        "Copy or download both files again."
+    )
 
 
 def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int) -> Tokenizer:
@@ -75,22 +81,24 @@ def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int
             raise DataError(f"{GPT2}: cannot download its {TOKENIZER_FILE} ({reason}); copy it to {file}") from error
     else:
         raise DataError(
-            f"data.document_begin={format_value(data.document_begin)}: "
-            f"the tokenizer of these token files is unknown (GPT-2's "
-            f"is used for {GPT2_END_OF_TEXT}); copy its {TOKENIZER_FILE} to {file}"
+            f"data.document_begin={format_value(data.document_begin)}: the tokenizer of these token files is unknown "
+            f"(GPT-2's is assumed only for data.document_begin={GPT2_END_OF_TEXT}). "
+            f"Copy the {TOKENIZER_FILE} that produced them to {file}"
         )
     settings = parse(as_utf8(content), name)
     tokens = {index: token for token, index in read_vocabulary(settings, name).items()}
     separator = data.document_begin
     if separator is None:
-        special = [token["id"] for token in settings.get("added_tokens") or () if token.get("special")]
-        special = [index for index in special if not tokens[index].startswith(UNUSED_PREFIX)]
-        separator = next((index for index in special if len(special) == 1 or tokens[index] in EOS_TOKENS), None)
+        special_ids = [token["id"] for token in settings.get("added_tokens") or () if token.get("special")]
+        special_ids = [index for index in special_ids if not tokens[index].startswith(UNUSED_PREFIX)]
+        separator = next((index for index in special_ids if len(special_ids) == 1 or tokens[index] in EOS_TOKENS), None)
     if separator is None:
         raise DataError(f"{name}: generation needs an end-of-text token; add the special token {EOS_TOKENS[0]}")
     if separator not in tokens or len(tokens) > vocab_size:
-        raise DataError(
-            f"{name}: has {len(tokens)} entries; expected at most model.vocab_size={vocab_size}, including "
-            f"data.document_begin={separator}. Copy the tokenizer of the token files to {file}"
+        reason = (
+            f"the vocabulary has {len(tokens)} entries, more than model.vocab_size={vocab_size}"
+            if len(tokens) > vocab_size
+            else f"the token id data.document_begin={separator} is not in the vocabulary"
         )
+        raise DataError(f"{name}: {reason}. Copy the {TOKENIZER_FILE} that produced the token files to {file}")
     return Tokenizer(content, eos_token=tokens[separator], name=name)

@@ -1,8 +1,12 @@
-"""Train a pack: several runs that differ only in per-worker settings, batched in one process.
+"""Train a pack: several independent runs of one model shape, batched in one process.
 
-Each run is one lane (worker) of a packed engine without mixing. It writes its own folder, records, checkpoints and
-result exactly as a standalone run would, so a pack has no checkpoint of its own. It resumes from a position at which
-every lane has a checkpoint, and any lane can also be resumed or extended separately.
+The runs may differ only in settings that can be set per worker, such as the learning rate or seed. They use the engine
+of simulated decentralized training (`PackedEngine`) with gossip averaging turned off. Each run is one worker of that
+engine, and is called a lane.
+
+Each run writes its own folder, records, checkpoints and result exactly as a standalone run would, so a pack has no
+checkpoint of its own. A pack resumes from a training position at which every lane has a checkpoint. Any lane can also
+be resumed or extended separately.
 """
 
 from __future__ import annotations
@@ -71,13 +75,12 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
     """Train or resume several runs together.
 
     Finished runs are skipped, and so are diverged runs, which would diverge again. Runs without a common checkpoint
-    position, for example because one was resumed separately, are trained in separate groups. A run whose folder cannot
-    be
-    claimed is reported, and the others proceed.
+    position, for example because one was resumed separately, are trained in separate groups. If a run's folder cannot
+    be claimed, the error is logged and the other runs proceed.
 
     Args:
         jobs: Runs whose configs are compatible with one pack; see `config.packed_runs`.
-        stop: Stops all runs. None uses signals and the configured deadline.
+        stop: The stop flag for all runs. None uses signals and the configured deadline.
     Returns:
         Label → exit code: 0 finished, 1 failed or diverged (see status.json), 2 rejected (the error is logged), 75 or
         130 stopped.
@@ -85,34 +88,34 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
         UserError: The pack cannot start because of its config, data or checkpoints.
         TrainingError: Training failed. Each run folder records the reason.
     """
-    codes: dict[str, int] = {}
+    exit_codes: dict[str, int] = {}
     with ExitStack() as stack:
         minutes = jobs[0].config.training.stop_after_minutes
         if stop is None:
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
-        for group in _group_by_position(_select_pending(jobs, codes)):
+        for group in _group_by_position(_select_pending(jobs, exit_codes)):
             if stop.requested:
-                codes |= {job.label: stop.exit_code for job in group}
+                exit_codes |= {job.label: stop.exit_code for job in group}
             elif len(group) == 1:
-                codes[group[0].label] = _train_single(group[0], stop)
+                exit_codes[group[0].label] = _train_single(group[0], stop)
             else:
-                codes |= _train_packed(group, stop)
-    return {job.label: codes[job.label] for job in jobs}
+                exit_codes |= _train_packed(group, stop)
+    return {job.label: exit_codes[job.label] for job in jobs}
 
 
-def _select_pending(jobs: Sequence[PackedRun], codes: dict[str, int]) -> list[PackedRun]:
-    """Return the jobs that can start, and store the exit codes of the other jobs in `codes`."""
+def _select_pending(jobs: Sequence[PackedRun], exit_codes: dict[str, int]) -> list[PackedRun]:
+    """Return the jobs that can start, and store the exit codes of the other jobs in `exit_codes`."""
     pending = []
     for job in jobs:
         try:
-            code = _read_exit_code(job.config, run_folder(job.config))
+            exit_code = _read_exit_code(job.config, run_folder(job.config))
         except (UserError, TrainingError) as error:
             logger.error(f"[{job.label}] {error}")
-            code = error.exit_code
-        if code is None:
+            exit_code = error.exit_code
+        if exit_code is None:
             pending.append(job)
         else:
-            codes[job.label] = code
+            exit_codes[job.label] = exit_code
     return pending
 
 
@@ -136,17 +139,18 @@ def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
 
     A run with only corrupt checkpoints forms its own group, so that it fails with the same error as a standalone run.
     """
-    saved = {job.label: set(index_checkpoints(run_folder(job.config))) for job in jobs}
-    fresh, started = [job for job in jobs if not saved[job.label]], [job for job in jobs if saved[job.label]]
-    corrupt = [job for job in fresh if list_checkpoints(run_folder(job.config))]
-    if corrupt:
-        return [*([job] for job in corrupt), *_group_by_position([job for job in jobs if job not in corrupt])]
-    if started and not set.intersection(*(saved[job.label] for job in started)):
+    positions = {job.label: set(index_checkpoints(run_folder(job.config))) for job in jobs}
+    new_jobs = [job for job in jobs if not positions[job.label]]
+    started_jobs = [job for job in jobs if positions[job.label]]
+    corrupt_jobs = [job for job in new_jobs if list_checkpoints(run_folder(job.config))]
+    if corrupt_jobs:
+        return [*([job] for job in corrupt_jobs), *_group_by_position([job for job in jobs if job not in corrupt_jobs])]
+    if started_jobs and not set.intersection(*(positions[job.label] for job in started_jobs)):
         by_latest: dict[Position, list[PackedRun]] = {}
-        for job in started:
-            by_latest.setdefault(max(saved[job.label]), []).append(job)
-        return [*by_latest.values(), *([fresh] if fresh else [])]
-    return [group for group in (started, fresh) if group]
+        for job in started_jobs:
+            by_latest.setdefault(max(positions[job.label]), []).append(job)
+        return [*by_latest.values(), *([new_jobs] if new_jobs else [])]
+    return [group for group in (started_jobs, new_jobs) if group]
 
 
 def _train_single(job: PackedRun, stop: Stop) -> int:
@@ -159,18 +163,18 @@ def _train_single(job: PackedRun, stop: Stop) -> int:
 
 def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
     configs = [job.config for job in jobs]
-    packed = pack_config(configs)
+    packed_config = pack_config(configs)
     inputs = jobs[0].inputs or RunInputs(build_run_plan(configs[0]), open_run_cache(configs[0]))
     plan = inputs.plan
     with ExitStack() as stack:
         clocks = [TrainingClock() for _ in jobs]
         for clock in clocks:
             clock.pause()
-        # The runs keep their micro-batch size: `plan_packs` chose how many of them fit with it.
-        packed = apply_settings(packed, {"runtime.fit_micro_batch": False})
-        packed, runtime = set_up_run(packed, folder=run_folder(configs[0]))
+        # Keep the micro-batch size: `plan_packs` chose the number of runs so that the pack fits at this size.
+        packed_config = apply_settings(packed_config, {"runtime.fit_micro_batch": False})
+        packed_config, runtime = set_up_run(packed_config, folder=run_folder(configs[0]))
         check_tuning(configs[0], runtime)
-        check_memory(packed, runtime)
+        check_memory(packed_config, runtime)
         seed_global_generators(require_scalar(configs[0].runtime.seed))
         streams_by_seed: dict[int, BlockStream] = {}
         for config in configs:
@@ -181,20 +185,22 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         streams = [streams_by_seed[require_scalar(data_seed(config.runtime))] for config in configs]
         lr_schedules = [build_lr_function(config.optim, config.lr_schedule, plan) for config in configs]
         engine = build_packed_engine(
-            packed,
-            cast("PackedConfig", packed.topology),
+            packed_config,
+            cast("PackedConfig", packed_config.topology),
             runtime,
             plan,
             lrs=lambda largest, update: [schedule(update) for schedule in lr_schedules],
         )
         if isinstance(engine, GraphedEngine):
-            engine.graph_runner.log = logger.info
+            engine.graph_runner.log = lambda text: logger.warning(text.removeprefix("warning: "))
         folders = [stack.enter_context(claim_run_folder(config, run_folder(config))) for config in configs]
-        shared = build_shared_context(packed.evaluation, inputs, runtime, stop)
+        shared = build_shared_context(packed_config.evaluation, inputs, runtime, stop)
         for config, folder in zip(configs, folders, strict=True):
             stack.enter_context(start_job(config, folder.path))
-        final_targets = len(jobs) * shared.final_targets
-        console = build_display(configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=final_targets)
+        total_eval_targets = len(jobs) * shared.final_targets
+        console = build_display(
+            configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=total_eval_targets
+        )
         pack_console = None if console is None else PackDisplay(console, [job.label for job in jobs])
         pack = _Pack(shared, engine, lr_schedules)
         for worker, (job, stream, folder, clock) in enumerate(zip(jobs, streams, folders, clocks, strict=True)):
@@ -213,7 +219,10 @@ class _LaneRun:
         self.label, self.run, self.lane, self.probes = label, run, lane, run.probes
 
     def sync_progress(self, progress: Progress) -> Progress:
-        """Copy the pack's counters to this run and return them. `observed` is kept if this run is further ahead."""
+        """Copy the pack's progress counters to this run, and return the run's counters.
+
+        If the run's probes have already covered a later update than the pack's (`Progress.observed`), keep that value.
+        """
         observed = max(self.run.progress.observed, progress.observed)
         self.run.progress.load_state_dict(progress.state_dict() | {"observed": observed})
         return self.run.progress
@@ -225,7 +234,7 @@ class _NoLanesLeft(Exception):
 
 @final
 class _Pack:
-    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and probe."""
+    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and probe (evaluation hook)."""
 
     def __init__(
         self, shared: SharedContext, engine: PackedEngine, lr_schedules: Sequence[Callable[[Update], float]]
@@ -261,10 +270,10 @@ class _Pack:
         for member in list(self._active):
             try:
                 with member.run.record_failures():
-                    code = member.run.finish() if is_done else member.run.handle_stop()
+                    exit_code = member.run.finish() if is_done else member.run.handle_stop()
             except TrainingError as error:
-                code = error.exit_code
-            self._remove(member, code)
+                exit_code = error.exit_code
+            self._remove(member, exit_code)
         return self._codes
 
     def _train(self, stream: SeparateStreams) -> bool:
@@ -286,34 +295,36 @@ class _Pack:
 
     def _restore(self, progress: Progress) -> None:
         """Load all lanes from the latest position at which each has a valid checkpoint, or start from scratch."""
-        saved = [set(index_checkpoints(member.run.folder.path)) for member in self._active]
-        common = set.intersection(*saved)
+        positions = [set(index_checkpoints(member.run.folder.path)) for member in self._active]
+        common = set.intersection(*positions)
         while common:
             if all(member.run.checkpoint_loader.load_at(max(common)) for member in self._active):
                 progress.load_state_dict(self._active[0].run.progress.state_dict())
                 progress.observed = min(member.run.progress.observed for member in self._active)
                 break
             common.remove(max(common))
-        if any(saved) and not common:
+        if any(positions) and not common:
             names = ", ".join(str(member.run.folder.path) for member in self._active)
             raise CheckpointError(f"{names}: no valid checkpoint at a common position; resume the runs separately")
         for member in self._active:
             member.run.begin()
 
-    def _remove(self, member: _LaneRun, code: int, error: BaseException | None = None, *, quiet: bool = False) -> None:
+    def _remove(
+        self, member: _LaneRun, exit_code: int, error: BaseException | None = None, *, quiet: bool = False
+    ) -> None:
         """Remove a run from the pack. An error is recorded in the run's folder and, unless `quiet`, logged."""
         if error is not None:
             member.run.record_failure(error)
             if not quiet:
                 logger.error(f"[{member.label}] {error}")
-        member.run.close(code)
-        self._codes[member.label] = code
+        member.run.close(exit_code)
+        self._codes[member.label] = exit_code
         self._active.remove(member)
 
     # --- logger -------------------------------------------------------------------------------------------------------
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
-        """Log the outcome per lane. As in a standalone run, the update at which a lane diverges gets no record."""
+        """Log the update for each lane. As in a standalone run, an update at which a lane diverges is not logged."""
         for member in list(self._active):
             worker = member.lane.worker
             if worker in outcome.diverged:
@@ -334,7 +345,7 @@ class _Pack:
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Exclude the block from every lane's training time, whichever lane it works on."""
+        """Exclude the enclosed work from every lane's training time, even if it is done for only one lane."""
         with ExitStack() as stack:
             for member in self._active:
                 stack.enter_context(member.run.logger.phase(name))
@@ -384,7 +395,11 @@ class _Pack:
             member.run.store.save_recovery(member.sync_progress(progress))
 
     def _wait_for_writes(self) -> None:
-        """Wait for all lanes' pending writes. Each lane keeps only two checkpoints, so no lane may get two ahead."""
+        """Wait for all lanes' pending checkpoint writes.
+
+        Each lane keeps only its two latest recovery checkpoints. If one lane got two checkpoints ahead of another, they
+        would have no common position to resume from.
+        """
         for member in self._active:
             member.run.store.wait()
 

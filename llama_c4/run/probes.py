@@ -1,4 +1,8 @@
-"""Build the probes that measure a run between updates: evaluations, consistency checks and the dynamics recorder."""
+"""Build a run's probes: the callbacks that the training loop runs between updates.
+
+They evaluate the model, check its consistency, and record per-micro-batch losses and training dynamics. A probe set is
+unrelated: it is the fixed sample of training sequences on which the dynamics are measured.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,10 @@ from llama_c4.training_plan import TrainingPlan
 
 
 class Trainable(Protocol):
-    """An object that can be checkpointed and evaluated: an engine, or one lane of a packed engine."""
+    """An object that can be checkpointed and evaluated.
+
+    This is an engine or, if several runs train together in one process, one run's slice (lane) of their shared engine.
+    """
 
     def evaluation_model(self) -> nn.Module: ...
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]: ...
@@ -66,7 +73,7 @@ class SharedContext:
     """The objects that all runs in one process share.
 
     Attributes:
-        final_targets: The number of targets in the final evaluation, or 0 if it is disabled.
+        final_targets: The number of tokens that the final evaluation predicts, or 0 if it is disabled.
     """
 
     plan: TrainingPlan
@@ -122,19 +129,19 @@ def build_probes(
     if isinstance(engine, PackedEngine):
         probes.append(ConsensusProbe(shared.plan, engine.consensus_distances))
     if config.evaluation.forward_tolerance is not None:
-        length, evaluation = config.model.context_length, config.evaluation
-        passes = ForwardPasses(
+        context_length, evaluation = config.model.context_length, config.evaluation
+        forward_passes = ForwardPasses(
             shared.cache.validation,
             choose_subset(
-                shared.cache.validation.num_blocks(length),
+                shared.cache.validation.num_blocks(context_length),
                 subset_blocks=evaluation.subset_blocks,
                 seed=evaluation.subset_seed,
             ),
-            micro_batch_shape=(resolve_micro_batch_size(config, shared.runtime.ranks), length),
+            micro_batch_shape=(resolve_micro_batch_size(config, shared.runtime.ranks), context_length),
             runtime=shared.runtime,
         )
         tolerance = config.evaluation.forward_tolerance
-        probes.append(ForwardConsistencyProbe(passes, shared.plan, tolerance=tolerance, log=log))
+        probes.append(ForwardConsistencyProbe(forward_passes, shared.plan, tolerance=tolerance, log=log))
     if isinstance(engine, FullBatchEngine):
         probes.append(MicroBatchWriter(run_dir, engine))
     if recorder is not None:
@@ -145,11 +152,10 @@ def build_probes(
 def build_dynamics_recorder(
     config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine, run_dir: Path, clock: TrainingClock
 ) -> DynamicsRecorder | None:
-    """Build the dynamics recorder, or return None if nothing is measured or the workers are packed.
+    """Build the dynamics recorder. Return None if nothing is measured or the run simulates decentralized training.
 
-    If an earlier attempt recorded dynamics, a recorder is built even when measuring is now off. It removes that
-    attempt's
-    measurements after the loaded checkpoint, and carries its counters into new checkpoints.
+    If the run recorded dynamics before it was resumed, a recorder is built even if measuring is now off. That recorder
+    deletes the measurements that are newer than the loaded checkpoint, and carries its counters into new checkpoints.
     """
     if isinstance(engine, PackedEngine) or not (measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
@@ -162,27 +168,31 @@ def build_dynamics_recorder(
         )
     if runtime.ranks.size > 1 and measures_micro_batches(config.trainer, config.dynamics):
         raise ConfigError(
-            "dynamics.noise with trainer=full_batch requires a single process; use one, or set dynamics.noise=null"
+            "dynamics.noise with trainer=full_batch requires a single process. Train without data parallelism, or "
+            "set dynamics.noise=null."
         )
 
     def is_stopped() -> bool:
-        # `requested` is a collective, which the other ranks cannot join while they wait for rank 0's probe.
+        # With several ranks, reading `requested` is a collective. Only rank 0 measures, so it must not be read here.
         return runtime.ranks.size == 1 and shared.stop.requested
 
-    def probe_set() -> ProbeSet:
-        fixed, length, train = config.data.fixed_tokens, config.model.context_length, shared.cache.train
+    def build_probe_set() -> ProbeSet:
+        fixed_tokens, context_length = config.data.fixed_tokens, config.model.context_length
+        train_split = shared.cache.train
         sequences = spread_set(
-            train,
-            num_blocks=min(shared.plan.total_blocks, train.num_blocks(length)) if fixed is None else fixed // length,
+            train_split,
+            num_blocks=min(shared.plan.total_blocks, train_split.num_blocks(context_length))
+            if fixed_tokens is None
+            else fixed_tokens // context_length,
             wanted=config.dynamics.probe_sequences,
             batch_size=config.dynamics.probe_batch_size,
-            context_length=length,
+            context_length=context_length,
             device=runtime.device,
         )
         files.write_probe_set(sequences)
         return sequences
 
-    def measure_set(model: LanguageModel, state: SearchState) -> np.ndarray:
+    def compute_fixed_set_losses(model: LanguageModel, state: SearchState) -> np.ndarray:
         full_stream = stream.stream if isinstance(stream, RankStream) else stream
         assert isinstance(full_stream, FixedSetStream)  # guaranteed by config validation
         return token_losses(
@@ -195,18 +205,18 @@ def build_dynamics_recorder(
         )
 
     @contextmanager
-    def not_training() -> Iterator[None]:
+    def pause_training_timer() -> Iterator[None]:
         runtime.synchronize()
         with clock.paused():
             yield
             runtime.synchronize()
 
     context = RunContext(
-        probe_set=cache_result(probe_set),
+        probe_set=cache_result(build_probe_set),
         optimizer=engine.optimizer,
         is_full_batch=is_batch_whole_set(config.data, config.training),
-        token_losses=measure_set,
+        token_losses=compute_fixed_set_losses,
         stop_requested=is_stopped,
-        pause_training_timer=not_training,
+        pause_training_timer=pause_training_timer,
     )
     return DynamicsRecorder(config.dynamics, model, files, context)

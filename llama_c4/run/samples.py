@@ -28,11 +28,11 @@ def write_samples(
 ) -> None:
     """Generate `evaluation.samples` texts and write them to samples.json. A stop request skips the remaining samples.
 
-    Does nothing if the data is not text or the workers are independent.
+    Does nothing if the data is not text, or if the run simulates independent workers and so has no single model.
 
     Args:
         get_model: Returns the trained model.
-        update: The number of updates that the model has had.
+        update: The number of completed updates.
     Raises:
         UserError: The tokenizer cannot be read.
         TrainingError: The model has diverged, or the disk is full.
@@ -47,7 +47,7 @@ def write_samples(
     tokenizer, model = load_cached_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), get_model()
     samples: list[dict[str, str]] = []
     for tokens in _iter_prompts(shared.cache.validation, tokenizer.eos_id):
-        # Unlike `requested`, `reason` is not a collective; the other ranks have already exited.
+        # Read `stop.reason`: reading `stop.requested` is a collective, and the other ranks have already exited.
         if len(samples) == num_samples or shared.stop.reason is not None:
             break
         text = tokenizer.decode(tokens).rstrip("\N{REPLACEMENT CHARACTER}")
@@ -60,9 +60,9 @@ def write_samples(
 def _iter_prompts(split: TokenSplit, eos_id: int) -> Iterator[list[int]]:
     """Yield the first `PROMPT_TOKENS` tokens of each document that is longer than that."""
     tokens = split.read(0, min(SEARCH_TOKENS, split.num_tokens)).tolist()
-    begin = 0
-    while eos_id in tokens[begin:]:
-        stop = tokens.index(eos_id, begin)
-        if stop - begin > PROMPT_TOKENS:
-            yield tokens[begin : begin + PROMPT_TOKENS]
-        begin = stop + 1
+    start = 0
+    while eos_id in tokens[start:]:
+        end = tokens.index(eos_id, start)
+        if end - start > PROMPT_TOKENS:
+            yield tokens[start : start + PROMPT_TOKENS]
+        start = end + 1

@@ -19,7 +19,7 @@ from llama_c4.runtime.device_and_precision import Runtime
 
 
 def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Iterator[str]:
-    """Yield the lines of the summary, including a hint if the warm-up takes more than half of the run."""
+    """Yield the lines of the summary, including a warning if the warm-up takes more than half of the run."""
     plan, runtime = shared.plan, shared.runtime
     parameters, workers = num_parameters(config.model), num_workers(config.topology)
     worker_prefix = "" if workers is None else f"{format_count(workers, 'worker')} of "
@@ -31,20 +31,22 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     yield from runtime.notes
     yield _describe_runtime(config, runtime)
 
-    fixed, total = config.data.fixed_tokens, plan.total_targets
-    passes = total / max(1, shared.cache.train.num_tokens)
+    fixed_tokens, total_targets = config.data.fixed_tokens, plan.total_targets
+    passes = total_targets / max(1, shared.cache.train.num_tokens)
     usage = f"{100 * passes:.3g}% of the training tokens" if passes <= 1 else f"the training tokens {passes:.2f} times"
-    if fixed is not None:
-        usage = f"a fixed set (the first {fixed:,} targets) {total / fixed:.4g} times"
+    if fixed_tokens is not None:
+        usage = f"a fixed set (the first {fixed_tokens:,} targets) {total_targets / fixed_tokens:.4g} times"
     yield f"{describe_cache(shared.cache)}; training reads {usage}"
 
-    batch = plan.batch_blocks * plan.context_length
-    warmup = warmup_targets(config.lr_schedule, batch_tokens=batch, total_targets=total)
-    if 2 * warmup > total:
-        problem = f"the warm-up takes {float(warmup / total):.0%} of the run"
-        if warmup > total:
-            problem = f"the run ends during its warm-up, at {float(total / warmup):.0%} of the peak learning rate"
-        yield f"{problem}; lower lr_schedule.warmup_steps or raise the budget"
+    batch_tokens = plan.batch_blocks * plan.context_length
+    warmup = warmup_targets(config.lr_schedule, batch_tokens=batch_tokens, total_targets=total_targets)
+    if 2 * warmup > total_targets:
+        problem = f"the warm-up takes {float(warmup / total_targets):.0%} of the run"
+        if warmup > total_targets:
+            problem = (
+                f"the run ends during its warm-up, at {float(total_targets / warmup):.0%} of the peak learning rate"
+            )
+        yield f"warning: {problem}; lower lr_schedule.warmup_steps or raise the budget"
 
 
 def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:

@@ -36,7 +36,7 @@ from llama_c4.training_plan import Progress
 
 
 def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
-    """Claim the run folder for this process. Raises CheckpointError if it is in use or holds another run."""
+    """Lock the run folder for this process. Raises CheckpointError if it is in use or holds another run."""
     return RunFolder.claim(
         path,
         config_yaml=to_yaml(config),
@@ -62,7 +62,7 @@ def build_logger(
     standalone: bool,
 ) -> RunLogger:
     """Build the logger that writes metrics.jsonl and status.json and feeds the displays and external sinks."""
-    journal = JsonlSink(folder.path / "metrics.jsonl")
+    metrics_file = JsonlSink(folder.path / "metrics.jsonl")
     plan, runtime = shared.plan, shared.runtime
     status = StatusDisplay(
         lambda state, update, targets: folder.write_status(
@@ -71,7 +71,7 @@ def build_logger(
     )
     displays = [*displays, status]
 
-    def report(text: str) -> None:
+    def show_message(text: str) -> None:
         for display in displays:
             display.message(text)
 
@@ -79,11 +79,11 @@ def build_logger(
         config,
         folder,
         standalone=standalone,
-        written=lambda: journal.rows + (0 if recorder is None else recorder.rows),
-        log=report,
+        written=lambda: metrics_file.rows + (0 if recorder is None else recorder.rows),
+        log=show_message,
     )
     return RunLogger(
-        journal,
+        metrics_file,
         sinks=sinks,
         displays=displays,
         log_every=config.logging.log_every,
@@ -142,7 +142,7 @@ def _format_code_version(environment: Mapping[str, Any]) -> str:
 
 
 def hash_weights(engine: Trainable) -> str:
-    """Hash the weights of the model or the first packed worker in their own dtype: 64 bits of SHA-256, as hex."""
+    """Hash the model's weights (the first worker's, if there are several): the first 64 bits of SHA-256, as hex."""
     hasher = hashlib.sha256()
     model = next((model for _, model in engine.worker_models()), None) or engine.evaluation_model()
     for weights in model.parameters():
@@ -190,16 +190,19 @@ def build_checkpointing(
 
 
 def _find_extension_error(config: RunConfig, header: CheckpointHeader, position: Position) -> str | None:
-    """Explain why a checkpoint cannot be extended if its past learning rates depended on the smaller budget."""
-    last = last_extensible_target(
+    """Return the reason why a checkpoint cannot be extended to a larger budget, or None if it can.
+
+    A checkpoint cannot be extended if any learning rate that it has already used depended on the old budget.
+    """
+    last_extensible = last_extensible_target(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
     )
-    if last is None:
+    if last_extensible is None:
         return f"every learning rate of lr_schedule={config.lr_schedule.name} depends on the budget"
     consumed = position.sequences * config.model.context_length
-    if consumed > last:
+    if consumed > last_extensible:
         return (
-            f"the learning-rate decay began after {last} targets, and the checkpoint is at {consumed}; "
+            f"the learning-rate decay began after {last_extensible} targets, and the checkpoint is at {consumed}; "
             "resume from an earlier checkpoint"
         )
     return None
@@ -213,7 +216,10 @@ def _collect_worker_weights(engine: Trainable) -> dict[int, dict[str, Tensor]]:
 
 @final
 class _LoaderState:
-    """The data loader's checkpoint component. Its state is derived from the position and only validated on load."""
+    """The data loader's checkpoint component.
+
+    The loader's state follows from the number of consumed sequences, so loading only validates the saved state.
+    """
 
     def __init__(self, stream: BlockStream, progress: Progress) -> None:
         self._stream, self._progress = stream, progress

@@ -1,4 +1,4 @@
-"""The entry point of training: build a run from its config, claim its folder, then train and evaluate it."""
+"""The entry point of training: build a run from its config, lock its folder, then train and evaluate it."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def run_training(
     stop: Stop | None = None,
     standalone: bool = False,
 ) -> int:
-    """Train a run to the end of its budget, resuming from its latest checkpoint if there is one.
+    """Train a run to the end of its token budget, resuming from its latest checkpoint if there is one.
 
     Args:
         inputs: The run's plan and token cache, if already opened.
         resume: The run folder to resume in. None derives the folder from the config.
-        stop: Stops the run. None uses signals and the configured deadline.
-        standalone: True if this is the command's only run, and therefore the run that WANDB_RUN_ID names.
+        stop: The stop flag to poll. None uses signals and the configured deadline.
+        standalone: True if this is the command's only run. Only such a run may use WANDB_RUN_ID.
     Returns:
         The exit code: 0 if finished, 75 or 130 if stopped at a checkpoint from which the same command resumes.
     Raises:
@@ -58,13 +58,14 @@ def run_training(
         TrainingError: Training failed. The run folder records the reason.
     """
     run_dir = run_folder(config) if resume is None else resume
-    if inputs is None and resume is None and is_done(config):  # its token cache may have been deleted
+    # Check this before opening the token cache, which may have been deleted since the run finished.
+    if inputs is None and resume is None and is_done(config):
         log_already_finished(run_dir)
         return 0
     check_loggers(config.logging)
     inputs = inputs or RunInputs(build_run_plan(config), open_run_cache(config))
     active = find_active_job(run_dir)
-    if active is not None and active.settings.chdir:  # both are accessed after the working directory has changed
+    if active is not None and active.settings.chdir:  # make the paths absolute before hydra.job.chdir applies
         run_dir, inputs = (
             active.folder,
             RunInputs(inputs.plan, TokenCache(inputs.cache.path.absolute(), inputs.cache.manifest)),
@@ -100,8 +101,8 @@ def run_training(
             return 0
         stack.enter_context(start_job(config, run_dir))
         if has_user_code:
-            # The first engine validated the user's class before anything was written. Its constructor may have kept
-            # or used the output directory, which exists only now.
+            # The first engine only validated the user's optimizer, in a temporary output directory. Build it again,
+            # because the optimizer's constructor may store or write to the output directory, which now exists.
             del engine
             gc.collect()
             seed_global_generators(seed)

@@ -1,4 +1,4 @@
-"""Train one point of a W&B sweep, as started by `wandb agent`. Importable without torch."""
+"""Train one trial of a W&B sweep, as started by `wandb agent`. Importable without torch."""
 
 from __future__ import annotations
 
@@ -37,27 +37,27 @@ def is_sweep_point(config: RunConfig) -> bool:
 
 
 def is_standalone_call() -> bool:
-    """Check whether a Python call may take WANDB_RUN_ID: not in a multirun, nor after the caller's `wandb.init`."""
+    """Check whether a Python API call may use WANDB_RUN_ID: it is not in a multirun, and no W&B run is active."""
     return not is_multirun_job() and getattr(sys.modules.get("wandb"), "run", None) is None
 
 
 def run_agent_command(config: RunConfig, train: Callable[[RunConfig], int]) -> int:
-    """Call `train_point` and return the exit code for the agent.
+    """Train the trial and return the exit code for the agent.
 
     The agent quits after a few non-zero exit codes. Divergence and early termination are normal outcomes of a search,
     so they return 0; status.json and the W&B run keep the real outcome.
     """
     try:
-        code, _ = train_point(config, train)
+        exit_code, _ = train_point(config, train)
     except DivergedError as error:
         if read_rank_info().rank == 0:
             logger.error(str(error))
         return 0
-    return 0 if code == EXIT_STOPPED else code
+    return 0 if exit_code == EXIT_STOPPED else exit_code
 
 
 def train_point(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[int, Path]:
-    """Train a point or, if it is already finished, upload its records to the agent's run.
+    """Train a trial or, if the same run has already finished, upload its records to the agent's W&B run.
 
     Args:
         train: Trains a standalone run and returns its exit code.
@@ -65,40 +65,53 @@ def train_point(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[i
         The exit code and the run folder.
     """
     while True:
-        point = _choose_folder(config)
-        folder, was_done = run_folder(point), is_done(point)
+        trial_config = _adjust_run_config(config)
+        folder, was_done = run_folder(trial_config), is_done(trial_config)
         try:
-            code = 0 if was_done else train(point)
+            exit_code = 0 if was_done else train(trial_config)
             break
         except FolderBusyError:
-            if read_rank_info().size > 1:  # torchrun's other ranks cannot start again
+            if read_rank_info().size > 1:  # under torchrun, the other ranks cannot retry
                 raise
-            if _choose_folder(config) == point:
+            if _adjust_run_config(config) == trial_config:
                 _wait_for_folder(folder)
-    if code or read_rank_info().rank > 0:
-        return code, folder
+    if exit_code or read_rank_info().rank > 0:
+        return exit_code, folder
     if was_done:
         log_already_finished(folder)
-    run = resolve_run(point.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
-    # The stored run differs if another process finished the point while this process was starting.
+    run = resolve_run(trial_config.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
+    # The folder names a different W&B run if another process finished the trial while this process was starting.
     if run is not None and (was_done or run != read_run(folder)):
         upload_records(folder, run, read_history(folder))
         logger.info(f"{folder}: reported to W&B run {run.id}")
     return 0, folder
 
 
-def _choose_folder(config: RunConfig) -> RunConfig:
-    """Accept a finished run, and append the recipe identity to a fixed run.name that another point has taken."""
-    run, saved, identity = cast("Any", config.run), run_folder(config) / CONFIG_FILE, recipe_identity(config)
+def _adjust_run_config(config: RunConfig) -> RunConfig:
+    """Adjust the config's `run` section for a sweep trial.
+
+    A finished run is skipped instead of rejected. If a trial with different settings already uses `run.name`, the
+    recipe identity (a hash of the config) is appended to the name.
+    """
+    run, saved_config_path, identity = (
+        cast("Any", config.run),
+        run_folder(config) / CONFIG_FILE,
+        recipe_identity(config),
+    )
     if run.on_finished == "refuse":
         run = dataclasses.replace(run, on_finished="skip")
-    if run.name and not config.training.extend and saved.exists() and recipe_identity(load_config(saved)) != identity:
+    if (
+        run.name
+        and not config.training.extend
+        and saved_config_path.exists()
+        and recipe_identity(load_config(saved_config_path)) != identity
+    ):
         run = dataclasses.replace(run, name=f"{run.name}-{identity[:8]}")
     return dataclasses.replace(cast("Any", config), run=run)
 
 
 def _wait_for_folder(folder: Path) -> None:
-    logger.info(f"{folder}: another process is training this point; waiting for its result")
+    logger.info(f"{folder}: another process is training this trial; waiting for its result")
     time.sleep(POLL_SECONDS)
     while is_locked(folder / LOCK_FILE):
         time.sleep(POLL_SECONDS)

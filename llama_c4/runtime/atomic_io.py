@@ -57,8 +57,7 @@ def atomic_write_files(contents: Mapping[Path, bytes]) -> None:
     """Write a group of related files, replacing none of them if a write fails.
 
     All temporary files are written first, so errors such as a full disk occur before any file is replaced. If the
-    process
-    is killed between the renames, every file is complete, but the later files keep their old content.
+    process is killed between the renames, every file is complete, but the later files keep their old content.
 
     Args:
         contents: Path → content. Put the file that refers to the others last. A missing folder is created if its parent
@@ -248,11 +247,11 @@ def describe_write_error(path: Path, error: OSError, *, needed_bytes: int) -> st
     if error.errno != errno.ENOSPC:  # the free space is irrelevant to other errors
         return reason
     try:
-        free = format_bytes(shutil.disk_usage(path.parent).free)
+        free_text = format_bytes(shutil.disk_usage(path.parent).free)
     except OSError:  # the parent folder is missing too
         return reason
-    needed = f"about {format_bytes(needed_bytes)} needed, " if needed_bytes else ""
-    return f"{reason}; {needed}{free} free"
+    needed_text = f"about {format_bytes(needed_bytes)} needed, " if needed_bytes else ""
+    return f"{reason}; {needed_text}{free_text} free"
 
 
 def _format_disk_full_hint(error: OSError) -> str:

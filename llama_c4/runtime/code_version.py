@@ -21,7 +21,8 @@ def compute_source_sha256() -> str:
     files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_dir().rglob("*.yaml")}
     for path in PACKAGE.rglob("*.py"):
         relative = path.relative_to(PACKAGE)
-        if relative.parts[0].removesuffix(".py") not in ("conf", "sweeps"):  # modules in a checkout, folders in a wheel
+        # conf and sweeps are modules in a checkout but folders in a wheel; skip them so that both hashes are equal.
+        if relative.parts[0].removesuffix(".py") not in ("conf", "sweeps"):
             files[f"llama_c4/{relative.as_posix()}"] = path
     digest = hashlib.sha256()
     for name in sorted(files):
@@ -62,8 +63,9 @@ def _is_modified(file: metadata.PackagePath) -> bool:
 
 
 def _run_git(folder: Path, *arguments: str) -> str | None:
-    """Return the output of a git command, or None if git is missing, times out or fails (e.g. on another user's
-    checkout).
+    """Return the output of a git command, or None if git is missing, times out or fails.
+
+    For example, git refuses to read a checkout that belongs to another user.
     """
     try:
         result = subprocess.run(

@@ -42,7 +42,7 @@ def treat_compiler_error_as_stop(stop_requested: Callable[[], bool]) -> Iterator
     A signal to the whole process group, such as Ctrl-C in a terminal, also kills a running compiler.
 
     Args:
-        stop_requested: Called only after a compiler error. If it is a collective, the other ranks call it too.
+        stop_requested: Called only after a compiler error. It may be a collective that all ranks call.
     Raises:
         Stopped: The compiler was interrupted. Nothing has been computed since the last micro-step.
     """
@@ -55,11 +55,11 @@ def treat_compiler_error_as_stop(stop_requested: Callable[[], bool]) -> Iterator
 
 
 def compile_static(function: Callable[..., Tensor], *, mode: str = "default") -> Callable[..., Tensor]:
-    """Compile a function as one graph with static shapes, however many shapes this process has compiled before.
+    """Compile a function as one graph with static shapes, regardless of Dynamo's recompile limits.
 
-    Dynamo allows 8 graphs per code object, and all models of a sweep share their code. The limits are lifted only
-    during calls of this function. `torch.compiler.reset()` would also discard the caller's compiled functions and the
-    graphs that later runs can reuse.
+    Dynamo allows 8 graphs per code object, and all models of a sweep share their code. The limits are therefore lifted,
+    but only while the returned function runs. Calling `torch.compiler.reset()` instead would also discard the caller's
+    compiled functions and the graphs that later runs can reuse.
     """
     if torch.__version__.startswith("2.10."):
         # This fusion can give wrong gradients in 2.10: https://github.com/pytorch/pytorch/issues/190796

@@ -33,7 +33,9 @@ ROOT_PREFIX = "llama_c4-compiled-"
 MAX_SHARED_BYTES = 256 << 20
 """Size limit for all shared caches together. Above it, they are cleared before new files are added."""
 UNSHARED_FOLDERS = ("triton", "locks")
-"""Never shared: Triton's files contain their absolute path, and torch's own cache entries include them anyway."""
+"""Folders that are never shared. Triton's files contain their own absolute path, and torch's cache entries already
+include the Triton kernels.
+"""
 CPUINFO_FIELDS = ("vendor_id", "cpu family", "model", "flags", "CPU implementer", "CPU part", "Features")
 
 
@@ -70,22 +72,22 @@ def _create_private_cache() -> Path:
 
 def share_compiled_code() -> None:
     """Copy new files to the shared cache. Call this after the compiled code has run, while no compiler is running."""
-    private = _get_private_cache()
-    if private is None:
+    private_cache = _get_private_cache()
+    if private_cache is None:
         return
-    root = private.parent.parent
-    shared = _get_shared_cache(root)
+    root = private_cache.parent.parent
+    shared_cache = _get_shared_cache(root)
     with suppress(OSError):  # best effort: the disk may be full, or another process may be clearing the cache
         if sum(file.stat().st_size for file in root.glob("kept-*/**/*")) > MAX_SHARED_BYTES:
             _remove_shared_caches(root)
         memory_maps = Path("/proc/self/maps").read_text()
-        for file in private.rglob("*"):
-            relative = file.relative_to(private)
+        for file in private_cache.rglob("*"):
+            relative = file.relative_to(private_cache)
             is_ready = file.is_file() and file.name[0] != "." and (file.suffix != ".so" or str(file) in memory_maps)
-            if is_ready and relative.parts[0] not in UNSHARED_FOLDERS and not (shared / relative).exists():
-                (shared / relative).parent.mkdir(parents=True, exist_ok=True)
-                temp_path = shutil.copyfile(file, private.with_name("side"))
-                temp_path.rename(shared / relative)
+            if is_ready and relative.parts[0] not in UNSHARED_FOLDERS and not (shared_cache / relative).exists():
+                (shared_cache / relative).parent.mkdir(parents=True, exist_ok=True)
+                temp_path = shutil.copyfile(file, private_cache.with_name("side"))
+                temp_path.rename(shared_cache / relative)
 
 
 def clear_shared_cache() -> str | None:

@@ -47,7 +47,10 @@ SLURM_VARIABLES = (
 )
 
 _has_set_workspace = False
-"""Whether an earlier run set the workspace in time; the Python API removes the variable after each call."""
+"""True if an earlier run in this process set `CUBLAS_WORKSPACE` before CUDA was initialized.
+
+The environment does not show this, because the Python API removes the variable after each call.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +68,7 @@ class Runtime:
     allocator: Literal["retain", "default"]
     mkl: Kernels
     batch_workers: bool
-    """Run packed workers in one batched matmul instead of sequentially."""
+    """Run the workers of simulated decentralized training in batched matmuls instead of sequentially."""
     ranks: Ranks = SINGLE_PROCESS
     """The data-parallel process group and this process's rank in it."""
     is_asynchronous: bool = False
@@ -104,8 +107,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Ru
     """Resolve every `auto` setting and configure the heap, MKL kernels, threads, determinism and compile cache.
 
     Call this once per run, before allocating tensors. It changes process-wide state; a later call for another run sets
-    the
-    threads and determinism again. An enclosing `library_call` restores the state.
+    the threads and determinism again. An enclosing `library_call` restores the state.
 
     Args:
         ranks: The data-parallel group. Ranks on the same machine split its cores and use one GPU each.
@@ -174,10 +176,10 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
     device = resolve_device_type(choice)
     if device.type != "cuda" or ranks.size == 1:
         return device
-    num_needed, num_gpus = ranks.local_size, torch.cuda.device_count()
-    if num_needed > num_gpus:
+    num_processes, num_gpus = ranks.local_size, torch.cuda.device_count()
+    if num_processes > num_gpus:
         raise ConfigError(
-            f"runtime.processes: the {num_needed} processes on this machine need one GPU each, but the GPU count is "
+            f"runtime.processes: the {num_processes} processes on this machine need one GPU each, but the GPU count is "
             f"{num_gpus}. Start at most {num_gpus} per machine, or set runtime.device=cpu."
         )
     if is_library_call():
@@ -207,8 +209,8 @@ def resolve_device_type(choice: str) -> torch.device:
 def _has_gpu_access() -> bool:
     """Check that neither the user nor a scheduler has hidden all GPUs from this process."""
     # SLURM lists a job's GPUs in this variable, and leaves it unset if the job requested none.
-    chosen = os.environ.get("CUDA_VISIBLE_DEVICES", "" if "SLURM_JOB_ID" in os.environ else "0")
-    return bool(parse_visible_devices(chosen)) and can_open_gpu()
+    visible_devices = os.environ.get("CUDA_VISIBLE_DEVICES", "" if "SLURM_JOB_ID" in os.environ else "0")
+    return bool(parse_visible_devices(visible_devices)) and can_open_gpu()
 
 
 def _check_architecture(choice: str, device: torch.device) -> None:

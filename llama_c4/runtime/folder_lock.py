@@ -31,8 +31,8 @@ class FolderBusyError(CheckpointError):
         super().__init__(f"{folder} is in use by {holder}; wait for it to finish, stop it, or choose another run.name")
 
 
-# Time to wait for a holder that is about to exit. The timeout does not apply to `is_locked` probes, which hold a shared
-# lock only briefly.
+# Time to wait for a holder that is about to exit. The brief shared lock of an `is_locked` check never causes a
+# FolderBusyError: in that case, acquiring is retried beyond the timeout.
 _TIMEOUT_SECONDS = 0.5
 _POLL_SECONDS = 0.02
 
@@ -97,7 +97,10 @@ def _acquire(path: Path) -> int:
 
 
 def _write_holder(descriptor: int) -> None:
-    """Record the holder for error messages. The lock works without it, and the next write reports a full disk."""
+    """Record this process in the lock file, for error messages.
+
+    Write errors are ignored: the lock works without the record, and a full disk is reported by the next write.
+    """
     holder = {"pid": os.getpid(), "host": socket.gethostname(), "time": current_timestamp()}
     os.ftruncate(descriptor, 0)
     with contextlib.suppress(OSError):
@@ -131,7 +134,7 @@ def read_holder(path: Path) -> dict[str, Any]:
 def is_locked(lock: Path) -> bool | None:
     """Check whether a lock file is held exclusively. Return None if the file system does not support locks.
 
-    The probe takes a shared lock and releases it immediately, so it never blocks, writes nothing and is safe to run
+    The check takes a shared lock and releases it immediately, so it never blocks, writes nothing and is safe to run
     concurrently. A missing or unreadable lock file counts as unlocked.
     """
     try:

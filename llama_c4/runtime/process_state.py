@@ -1,7 +1,7 @@
 """Keep calls of the Python API from changing the caller's process.
 
-Commands and jobs own their process and leave their settings in place. Inside `library_call`, reversible settings are
-restored on exit, and `auto` selects no irreversible setting.
+Commands and jobs own their process, so they leave process-wide settings in place. A Python API call runs inside
+`library_call`, which restores reversible settings on exit. Within it, `auto` never selects an irreversible setting.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def library_call() -> Iterator[None]:
 
 
 def is_library_call() -> bool:
-    """Return whether the process belongs to a caller of the Python API."""
+    """Check whether this code runs inside a Python API call, as opposed to a command or job."""
     return _cleanup.get() is not None
 
 
@@ -53,7 +53,7 @@ def undo_after_call(undo: Callable[..., object], *args: Any, **kwargs: Any) -> N
 
 
 def remove_if_present(items: Any, item: object) -> None:
-    """Remove our entry from a global list, keeping what imported libraries have added meanwhile."""
+    """Remove an item from a list if present. Unlike restoring a saved copy, this keeps what other code has added."""
     if item in items:
         items.remove(item)
 

@@ -11,7 +11,7 @@ from rich.live import Live
 from rich.text import Text
 
 REFRESH_PER_SECOND = 4
-_BAR_CELLS = (8, 40)
+_BAR_WIDTH_RANGE = (8, 40)
 _GAP = "  "
 
 
@@ -41,16 +41,16 @@ def render_progress_line(
 
     Args:
         fraction: Completed fraction, in [0, 1].
-        fields: (priority, text) pairs from left to right. If space is short, the largest numbers are dropped first.
+        fields: (priority, text) pairs from left to right. If space is short, lower priority values are kept.
         supports_unicode: Draw the bar with box-drawing characters instead of ASCII.
     """
-    free_cells = width - 1 - _BAR_CELLS[0] - (len(label) + len(_GAP) if label else 0)
+    free_cells = width - 1 - _BAR_WIDTH_RANGE[0] - (len(label) + len(_GAP) if label else 0)
     visible: set[int] = set()
     for index, (_, text) in sorted(enumerate(fields), key=lambda field: field[1]):
         if len(_GAP) + len(text) <= free_cells:
             visible.add(index)
             free_cells -= len(_GAP) + len(text)
-    cells = max(1, min(_BAR_CELLS[1], _BAR_CELLS[0] + free_cells))
+    cells = max(1, min(_BAR_WIDTH_RANGE[1], _BAR_WIDTH_RANGE[0] + free_cells))
     line = Text(no_wrap=True, overflow="crop", end="")
     if label:
         line.append(label + _GAP, style="yellow")

@@ -70,8 +70,7 @@ def restore_rng_state(state: dict[str, Any]) -> None:
     """Restore the global generators from a state returned by `get_rng_state`.
 
     Tensors are moved to the CPU first, in case `map_location` placed them elsewhere. CUDA states are restored only for
-    the
-    devices that exist on this machine.
+    the devices that exist on this machine.
 
     Raises:
         CheckpointError: The state of a generator is missing or invalid.

@@ -19,7 +19,7 @@ STOP_EXIT_CODES = (EXIT_STOPPED, EXIT_INTERRUPTED)
 
 
 class Stopped(Exception):
-    """Raised by work that a stop request interrupted. The interrupted measurement is repeated after resuming."""
+    """A stop request interrupted a computation, such as an evaluation. The computation is repeated after resuming."""
 
 
 class Stop(Protocol):
@@ -38,9 +38,8 @@ class StopRequest:
 
     As a context manager, it handles SIGTERM, SIGINT and SIGUSR2 and restores the previous handlers on exit. The first
     signal becomes the reason. Later signals are ignored, except that a second SIGINT raises KeyboardInterrupt for an
-    immediate exit. A signal already caught by an enclosing request also counts. Outside the main thread no handlers can
-    be
-    installed, so only the deadline applies.
+    immediate exit. If an enclosing `StopRequest` has already caught a signal, this flag starts out set. Outside the
+    main thread no handlers can be installed, so only the deadline applies.
     """
 
     def __init__(self, *, deadline_seconds: float | None = None, clock: Callable[[], float] = time.monotonic) -> None:
@@ -108,7 +107,7 @@ class StopRequest:
 def exit_on_stop_signal() -> Iterator[None]:
     """Raise SystemExit(75) on SIGTERM or SIGUSR2, so that the block unwinds and can save its progress, as on Ctrl-C.
 
-    Use this for work that cannot poll a stop flag. A stop already requested on an enclosing `StopRequest` also counts.
+    Use this for work that cannot poll a stop flag. If an enclosing `StopRequest` is already set, exit immediately.
     Repeated signals are ignored.
     """
     signal_numbers = [number for number in SIGNALS if number != signal.SIGINT]

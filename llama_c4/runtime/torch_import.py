@@ -18,16 +18,15 @@ OPENMP_SPIN_COUNT = 3000
 
 @contextmanager
 def fast_torch_import() -> Iterator[None]:
-    """Disable garbage collection while torch is imported, which makes the import and process exit a quarter faster.
+    """Disable garbage collection while torch is imported, which makes the import and process exit about 25% faster.
 
     The import creates a million long-lived objects, which the collector would scan repeatedly and once more at exit.
-    Afterwards `gc.freeze` excludes them permanently. This does nothing if torch is already imported, or in a call of
-    the
-    Python API.
+    Afterwards `gc.freeze` excludes them permanently.
 
     GNU OpenMP threads spin for milliseconds between operations, which causes stalls when another program competes for
-    the
-    cores. The spin count is therefore lowered, unless the environment sets a wait policy.
+    the cores. The spin count is therefore lowered, unless the environment sets a wait policy.
+
+    This context does nothing if torch is already imported, or in a call of the Python API.
     """
     if "torch" in sys.modules or not gc.isenabled() or is_library_call():
         yield

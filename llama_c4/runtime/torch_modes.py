@@ -41,7 +41,7 @@ def full_precision(device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def default_torch_modes() -> Iterator[None]:
-    """Suspend a caller's autocast, no-grad or inference mode and default dtype, which would change a run."""
+    """Run the block with gradients on, autocast off and float32 as default dtype, whatever the caller has set."""
     dtype = torch.get_default_dtype()
     with (
         torch.inference_mode(False),

@@ -54,9 +54,9 @@ def wait_for_rank_zero_error() -> None:
 
 def build_rank_environments(size: int) -> list[dict[str, str]]:
     """Build torchrun's variables for `size` processes on this machine, using a currently free port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        port = sock.getsockname()[1]
     values = ((str(rank), str(size), str(rank), str(size), "127.0.0.1", str(port)) for rank in range(size))
     return [dict(zip(VARIABLES, rank_values, strict=True)) for rank_values in values]
 

@@ -34,12 +34,13 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
         TrainingError: Training failed, or another rank has exited.
     """
     ranks, progress = shared.runtime.ranks, Progress()
-    resume_point = ranks.broadcast(None)
+    resume_point = ranks.broadcast(None)  # receive rank 0's ResumePoint
     if resume_point.checkpoint is not None:
         state_dicts = read_checkpoint(resume_point.checkpoint).parts
         engine.load_state_dict(state_dicts["engine"])
         progress.load_state_dict(state_dicts["progress"])
     if isinstance(engine, FullBatchEngine):
+        # Receive the calibration of rank 0's gradient accumulator. None means that rank 0 was stopped.
         if (calibration := ranks.broadcast(None)) is None:
             return EXIT_STOPPED
         (engine.calibration,) = calibration
@@ -72,7 +73,10 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
 
 @final
 class _FollowerCheckpoints:
-    """The loop's `Checkpoints` on a follower: joins the collectives that gather state for rank 0's checkpoints."""
+    """The training loop's `Checkpoints` for ranks other than 0.
+
+    It writes nothing, but joins the collectives that gather the state for rank 0's checkpoints.
+    """
 
     def __init__(self, engine: Engine, ranks: Ranks) -> None:
         self._engine, self._ranks = engine, ranks
@@ -81,14 +85,14 @@ class _FollowerCheckpoints:
         """Do nothing: between updates, rank 0 already has the complete state."""
 
     def save_recovery(self, progress: Progress) -> None:
-        self._engine.state_dict()
+        self._engine.state_dict()  # called only for its collectives
 
     def save_recovery_if_due(self, progress: Progress) -> None:
         if self._ranks.broadcast(None):
             self.save_recovery(progress)
 
     def save_final(self, progress: Progress) -> None:
-        """Do nothing, for the same reason as `save_if_due`."""
+        """Do nothing: after the last update, rank 0 already has the complete state."""
 
 
 @final

@@ -35,7 +35,7 @@ _HANG_MESSAGE = "another process of this run has exited and rank 0 is blocked; r
 
 @contextmanager
 def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[None]:
-    """Spawn ranks 1 … R - 1, and give this process rank 0's torchrun variables for the duration of the block."""
+    """Spawn the other ranks, and give this process rank 0's torchrun variables for the duration of the block."""
     rank_zero_env, *other_envs = build_rank_environments(config.runtime.processes)
     processes: list[subprocess.Popen[str]] = []
     done = threading.Event()
@@ -96,7 +96,7 @@ def _shut_down(processes: Sequence[subprocess.Popen[str]]) -> None:
 
 
 def _exit_with_rank_zero() -> None:
-    """Exit after rank 0 has exited for any reason, which closes this process's stdin."""
+    """Exit this process once rank 0 has exited for any reason, which is detected by EOF on stdin."""
     sys.stdin.read()
     time.sleep(GRACE_SECONDS / 2)
     os._exit(1)

@@ -1,4 +1,4 @@
-"""Describe the Hydra side of a job, so that another process can run it without the user's config files."""
+"""Capture a job's Hydra settings, so that another process can run the job without the user's config files."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ class HydraJob:
     """A run with its Hydra settings. Picklable.
 
     Attributes:
-        settings: YAML of the `hydra` node and the user's extra top-level nodes. Only `${now:...}` is resolved, so it
-            holds no values from the environment.
+        settings: YAML of the `hydra` node and the user's extra top-level nodes. Only `${now:...}` is resolved, so the
+            text holds no values from the environment.
         overrides: `hydra.overrides.task`.
         num: `hydra.job.num`; None in a single run.
         scheduler_id: `hydra.job.id`, if a scheduler started the job.
         copied_env: Values of `hydra.job.env_copy` in the launching process. They may be secrets.
-        inherits_env: The parent process has already applied `env_set`, whose values may extend the previous ones.
-        resume: The folder given to `--resume`, whose `.hydra/` is kept.
+        inherits_env: True if the parent process has already applied `hydra.job.env_set`. It must not be applied again,
+            because a value may append to the variable's previous value.
+        resume: The folder given to `--resume`, whose `.hydra/` is not overwritten.
     """
 
     config: RunConfig
@@ -70,7 +71,7 @@ def describe_job(config: RunConfig, overrides: Sequence[str], *, job_num: int | 
 
 
 def describe_config(config: RunConfig, *, job_num: int | None = None) -> HydraJob:
-    """Describe a run whose command is unknown, with default Hydra settings and overrides that reproduce it."""
+    """Build the job of a config whose command line is unknown, with default Hydra settings and derived overrides."""
     try:
         overrides = to_overrides(config)
     except ConfigError:  # some values cannot be written as overrides; config.yaml still has them
@@ -96,7 +97,7 @@ def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
     tree = cast("dict[str, Any]", OmegaConf.to_container(full_config, enum_to_str=True))
     with current_config(full_config):
         names = list(full_config.hydra.job.env_copy)
-    # Hydra copies the values into env_set, from where they would reach hydra.yaml and the files of callbacks.
+    # Hydra copies env_copy values into env_set. Store references instead, so that secrets are not written to files.
     tree["hydra"]["job"]["env_set"] |= {name: f"${{oc.env:{name}}}" for name in names}
     settings = {name: node for name, node in tree.items() if name not in (*_RUN_NODES, *_INTERNAL_NODES)}
     settings |= {name: tree[name] for name in _INTERNAL_NODES if name in tree and f"${{{name}" in str(settings)}
@@ -111,7 +112,7 @@ def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
 
 def build_full_config(job: HydraJob) -> DictConfig:
     """Build the config that callbacks and `HydraConfig` expose: run settings, extra nodes and the `hydra` node."""
-    if not OmegaConf.has_resolver("hydra"):  # a submitted job composes nothing
+    if not OmegaConf.has_resolver("hydra"):  # composing registers Hydra's resolvers; a submitted job skips that
         setup_globals()
     settings = cast("DictConfig", OmegaConf.create(job.settings))
     hydra = OmegaConf.structured(HydraConf)
@@ -136,7 +137,7 @@ def build_full_config(job: HydraJob) -> DictConfig:
 
 
 def build_run_nodes(config: RunConfig) -> dict[str, Any]:
-    """Convert run settings to containers that OmegaConf reads literally."""
+    """Convert the run's settings to dicts and lists, escaping `${` so that OmegaConf does not interpolate it."""
     return cast("dict[str, Any]", _escape(dataclasses.asdict(cast("Any", config))))
 
 

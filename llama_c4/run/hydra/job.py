@@ -1,8 +1,11 @@
 """Run a training call as a Hydra job. Does not import torch.
 
-Hydra's `run_job` writes into the output directory first, but a run folder may be written only after it is claimed. So a
-job has two phases: `run_hydra_job` sets up the process (environment, `HydraConfig`, logging, run callbacks), and the
-training code enters `start_job` once it holds the folder (`.hydra/`, log files, working directory, job callbacks).
+Hydra's `run_job` writes into the output directory first, but a run folder may be written only after it is claimed
+(locked by this process). A job therefore has two phases. `run_hydra_job` sets up the process: environment,
+`HydraConfig`, logging and run callbacks. Once the training code holds the lock, it enters `start_job`, which handles
+`.hydra/`, log files, the working directory and job callbacks.
+
+Packed jobs are the jobs of `hydra/launcher=packed`, which trains several runs together in one process.
 """
 
 from __future__ import annotations
@@ -50,14 +53,14 @@ __all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "
 
 logger = get_logger(__name__)
 
-_READ_ONCE = ("CUDA_VISIBLE_DEVICES", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF", "OMP_", "MKL_")
+_READ_ONCE_PREFIXES = ("CUDA_VISIBLE_DEVICES", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF", "OMP_", "MKL_")
 """Prefixes of environment variables that torch and its libraries read only once per process."""
 _env_before_torch: dict[str, str] = {}
 
 
 @dataclasses.dataclass
 class ActiveJob:
-    """A job whose process is set up.
+    """A job for which this process has been set up by `activate_jobs`.
 
     Attributes:
         folder: The absolute path of the run folder.
@@ -84,7 +87,10 @@ def find_active_job(folder: Path) -> ActiveJob | None:
 
 
 def describe_resumed_job(config: RunConfig, folder: Path) -> HydraJob:
-    """Describe the job of `--resume`. It has default Hydra settings, because stored settings could execute code."""
+    """Build the job for `--resume`.
+
+    It uses the default Hydra settings, because the settings stored in the run folder could execute arbitrary code.
+    """
     if read_rank_info().rank == 0:
         warn_about_dropped_settings(folder)
     return dataclasses.replace(describe_job(config, []), resume=folder)
@@ -123,7 +129,7 @@ def activate_jobs(
     Args:
         task: Passed to callbacks as `task_function`.
     Raises:
-        ConfigError: A Hydra setting is invalid, or packed jobs cannot share it.
+        ConfigError: A Hydra setting is invalid, or cannot be used by jobs that share a process.
     """
     configs, settings = [build_full_config(job) for job in jobs], []
     for job, config in zip(jobs, configs, strict=True):
@@ -131,11 +137,11 @@ def activate_jobs(
             settings.append(read_job_settings(config))
     if packed:
         _check_packable(settings)
-    shared, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, read_rank_info().rank == 0
+    process_settings, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, read_rank_info().rank == 0
     with ExitStack() as stack:
         if is_rank_zero:
-            _warn_about_late_variables(shared.env)
-        stack.enter_context(override_environment({} if jobs[0].inherits_env else shared.env))
+            _warn_about_late_variables(process_settings.env)
+        stack.enter_context(override_environment({} if jobs[0].inherits_env else process_settings.env))
         stack.enter_context(importable_launch_directory())
         if not in_sweep and is_rank_zero:
             with current_config(configs[0]):
@@ -143,7 +149,9 @@ def activate_jobs(
             if hydra_logging:
                 stack.enter_context(configure_logging("hydra.hydra_logging", hydra_logging))
                 logging.getLogger("hydra").info("Launching 1 job: %s", " ".join(jobs[0].overrides))
-        handlers = stack.enter_context(configure_logging("hydra.job_logging", shared.logging, shared.verbose))
+        handlers = stack.enter_context(
+            configure_logging("hydra.job_logging", process_settings.logging, process_settings.verbose)
+        )
         log, active = JobLog(handlers, jobs[0].folder), []
         for job, config, job_settings in zip(jobs, configs, settings, strict=True):
             with current_config(config):
@@ -158,25 +166,29 @@ def activate_jobs(
 def _check_packable(settings: Sequence[JobSettings]) -> None:
     first = settings[0]
     conflicts = {
-        "hydra.job.chdir=true: packed jobs share one working directory. Set hydra.job.chdir=false": any(
+        "hydra.job.chdir=true: the jobs share one working directory. Set hydra.job.chdir=false": any(
             job.chdir for job in settings
         ),
-        "hydra.job.env_set: packed jobs share one environment. Give all jobs the same values": any(
+        "hydra.job.env_set: the jobs share one environment. Give all jobs the same values": any(
             job.env != first.env for job in settings
         ),
-        "hydra.job_logging: packed jobs share their log handlers and files. Select hydra/job_logging=stdout": any(
+        "hydra.job_logging: the jobs share their log handlers and files. Select hydra/job_logging=stdout": any(
             job.logging != first.logging for job in settings
         ),
-        "hydra.verbose: packed jobs share their loggers. Give all jobs the same value": any(
+        "hydra.verbose: the jobs share their loggers. Give all jobs the same value": any(
             job.verbose != first.verbose for job in settings
         ),
     }
-    if errors := [f"{text}, or replace hydra/launcher=packed." for text, applies in conflicts.items() if applies]:
+    if errors := [
+        f"{text}, or use another launcher: hydra/launcher=packed runs all jobs in one process."
+        for text, applies in conflicts.items()
+        if applies
+    ]:
         raise ConfigError(*errors)
 
 
 def _warn_about_late_variables(env: Mapping[str, str]) -> None:
-    for name in (name for name in env if name.startswith(_READ_ONCE)):
+    for name in (name for name in env if name.startswith(_READ_ONCE_PREFIXES)):
         if "torch" not in sys.modules:
             _env_before_torch[name] = env[name]
         elif env[name] != _env_before_torch.get(name, os.environ.get(name)):
@@ -188,7 +200,9 @@ def _warn_about_late_variables(env: Mapping[str, str]) -> None:
 
 @contextmanager
 def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
-    """Enter the job of a run folder that rank 0 has claimed. Other ranks only follow `hydra.job.chdir`.
+    """Start the job after rank 0 has claimed the run folder: write `.hydra/`, open log files and run job callbacks.
+
+    All ranks apply `hydra.job.chdir`; the rest happens only on rank 0.
 
     Args:
         config: The effective settings, after fitting them to the device's memory.
@@ -225,7 +239,7 @@ def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
 
 @contextmanager
 def scratch_job(active: ActiveJob | None = None) -> Iterator[None]:
-    """Give user code a `HydraConfig` with a temporary output directory, to validate it before a folder is claimed.
+    """Provide a `HydraConfig` with a temporary output directory, to validate user code before a folder is claimed.
 
     Args:
         active: The job that will run the code; None uses the default Hydra settings.
@@ -243,7 +257,7 @@ def scratch_job(active: ActiveJob | None = None) -> Iterator[None]:
 
 
 def _build_return(active: ActiveJob, failure: BaseException | None) -> JobReturn:
-    """Report a finished or diverged run as completed with its loss, and any other run as failed."""
+    """Build the `JobReturn`: COMPLETED with the loss if the run finished or diverged, and FAILED otherwise."""
     if isinstance(failure, DivergedError):
         value: object = math.inf
     elif failure is not None:

@@ -1,4 +1,4 @@
-"""Apply Hydra's logging settings for the duration of a job, writing log files only into a claimed run folder."""
+"""Apply Hydra's logging settings for the duration of a job. Log files open only after the run folder is locked."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def configure_logging(
     node = OmegaConf.create({"settings": settings or {"root": None}, "verbose": verbose})
     if verbose and settings is None and not logging.root.handlers:
         node.settings = None  # selects Hydra's console handler; without a handler, debug records would be dropped
-    before = {logger: _read_state(logger) for logger in _list_loggers()}
-    old_handlers, initial = _list_handlers(), _read_state(logging.Logger(""))
+    saved_states = {logger: _read_state(logger) for logger in _list_loggers()}
+    old_handlers, default_state = _list_handlers(), _read_state(logging.Logger(""))
     failure = None
     try:
         with _hide_existing_handlers():
@@ -61,8 +61,10 @@ def configure_logging(
     for logger in _list_loggers():
         # `hydra/job_logging=disabled` is chosen to avoid log files, and must not hide our warnings and errors.
         if logger.name.partition(".")[0] == PACKAGE_LOGGER:
-            logger.disabled = before.get(logger, initial)[-1]
-    changed = [logger for logger in _list_loggers() if _read_state(logger) != before.get(logger, initial)]
+            logger.disabled = saved_states.get(logger, default_state)[-1]
+    changed_loggers = [
+        logger for logger in _list_loggers() if _read_state(logger) != saved_states.get(logger, default_state)
+    ]
     handlers = _list_handlers() - old_handlers
     try:
         if failure is not None:
@@ -73,8 +75,8 @@ def configure_logging(
             ) from failure
         yield handlers
     finally:
-        for logger in changed:
-            level, logger.handlers, logger.filters, logger.propagate, logger.disabled = before.get(
+        for logger in changed_loggers:
+            level, logger.handlers, logger.filters, logger.propagate, logger.disabled = saved_states.get(
                 logger, _read_state(logging.Logger(""))
             )
             logger.setLevel(level)
@@ -98,10 +100,11 @@ def _hide_existing_handlers() -> Iterator[None]:
 def place_log_files(settings: dict[str, Any], folder: Path, *, chdir: bool) -> dict[str, Any]:
     """Make log file names absolute, and delay opening the files.
 
-    A bare name, as in the colorlog plugin, is in the run folder. Other paths are relative to the working directory.
+    A file name without a directory (the colorlog plugin uses one) is placed in the run folder. Other relative paths are
+    resolved against the job's working directory.
 
     Raises:
-        ConfigError: A log file would replace a file of the run.
+        ConfigError: A log file would overwrite one of the run's own files.
     """
     handlers = settings.get("handlers")
     for name, handler in handlers.items() if isinstance(handlers, dict) else ():
@@ -112,15 +115,15 @@ def place_log_files(settings: dict[str, Any], folder: Path, *, chdir: bool) -> d
             appends_to_run_log = path == folder / "run.log" and handler.get("mode", "a") == "a"
             if path.is_relative_to(folder) and is_reserved(path.relative_to(folder)) and not appends_to_run_log:
                 raise ConfigError(
-                    f"hydra.job_logging.handlers.{name}.filename={handler['filename']}: the run folder uses this "
-                    "name. Choose another, such as train.log."
+                    f"hydra.job_logging.handlers.{name}.filename={handler['filename']}: this name is reserved for "
+                    "the run's own files. Choose another, such as train.log."
                 )
             handler.update(filename=str(path), delay=True)
     return settings
 
 
 class JobLog:
-    """The handlers of `hydra.job_logging`. Records for files are held back until `open_files`."""
+    """The handlers of `hydra.job_logging`. File handlers buffer their records until `open_files` is called."""
 
     def __init__(self, handlers: set[logging.Handler], folder: Path) -> None:
         self._held: dict[logging.FileHandler, deque[logging.LogRecord]] = {}
@@ -128,10 +131,10 @@ class JobLog:
             if isinstance(handler, logging.FileHandler):
                 self._held[handler] = deque(maxlen=_MAX_HELD_RECORDS)
                 handler.addFilter(cast("Any", self._held[handler].append))  # returns None, which drops the record
-                has_progress = Path(handler.baseFilename) == folder / "run.log"
+                already_shows_progress = Path(handler.baseFilename) == folder / "run.log"
             else:
-                has_progress = is_console_handler(handler)
-            if has_progress:
+                already_shows_progress = is_console_handler(handler)
+            if already_shows_progress:
                 handler.addFilter(lambda record: record.name != PROGRESS_LOGGER)
 
     def open_files(self) -> None:

@@ -17,7 +17,7 @@ from llama_c4.runtime.atomic_io import describe_write_error, remove_temp_files, 
 logger = get_logger(__name__)
 
 HEADER = "# Written by llama_c4"
-"""Distinguishes our files from those of a Hydra application that trains into its own output directory."""
+"""Marks the files that llama_c4 wrote. A user's Hydra application may have written its own to the same directory."""
 _RESERVED = {
     *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, *STEP_FOLDERS)),
     *(f"{name}.json" for name in ("best", "environment", "result", "samples", "status")),
@@ -32,7 +32,11 @@ def is_reserved(relative: Path) -> bool:
 
 
 def locate_output(folder: Path, subdir: str | None) -> Path | None:
-    """Return the path of `hydra.output_subdir`. Raises ConfigError unless it is a free subfolder of the run folder."""
+    """Return the path of `hydra.output_subdir`, or None if it is disabled.
+
+    Raises:
+        ConfigError: The path is outside the run folder, or is reserved for the run's own files.
+    """
     if subdir is None:
         return None
     relative = Path(os.path.relpath(folder / subdir, folder))
@@ -50,7 +54,9 @@ def select_task_config(full_config: DictConfig) -> DictConfig:
 
 
 def write_output(full_config: DictConfig, output: Path) -> None:
-    """Write Hydra's three files, unresolved, unless another application's files are there.
+    """Write hydra.yaml, config.yaml and overrides.yaml, without resolving interpolations.
+
+    If another Hydra application has already written any of these files, nothing is written.
 
     Raises:
         TrainingError: The files cannot be written.
@@ -76,7 +82,7 @@ def _has_our_header(path: Path) -> bool:
 
 
 def warn_about_dropped_settings(folder: Path) -> None:
-    """Warn about stored settings that `--resume` does not apply. The file is untrusted, so it is only parsed."""
+    """Warn about stored settings that `--resume` ignores. The stored file is untrusted, so it is never resolved."""
     for path in sorted(folder.rglob(HYDRA_FILE)):
         try:
             stored = yaml.safe_load(path.read_bytes()) if _has_our_header(path) else None

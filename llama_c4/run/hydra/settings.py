@@ -1,4 +1,4 @@
-"""Resolve and validate the Hydra settings that act while a job runs, and instantiate its callbacks."""
+"""Resolve and validate the Hydra settings that apply while a job runs, and instantiate the job's callbacks."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from llama_c4.runtime.torchrun_env import override_environment
 
 _EVENTS = [name for name in vars(Callback) if name.startswith("on_")]
 _live_callbacks: WeakValueDictionary[str, Callbacks] = WeakValueDictionary()
-"""Callbacks that a running sweep still holds, by their resolved settings."""
+"""Resolved `hydra.callbacks` settings → the callback instances of a sweep that is still running."""
 
 
 class _UnsetVariableError(ConfigError):
-    """An `${oc.env:...}` without a value in this process."""
+    """An `${oc.env:...}` interpolation refers to a variable that is not set in this process."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,7 +53,7 @@ class JobSettings:
 
 
 def is_job_setting(key: str) -> bool:
-    """Return whether a `hydra` key or config group acts inside a job, whichever command launches it."""
+    """Check whether a `hydra` key or config group configures the job itself, rather than how it is launched."""
     return re.match(r"hydra[./](job|job_logging|callbacks|verbose|output_subdir)\b", key) is not None
 
 
@@ -71,7 +71,7 @@ def resolve_setting(full_config: DictConfig, key: str) -> Any:
 
 
 def read_logging(full_config: DictConfig, key: str) -> dict[str, Any] | None:
-    """Resolve `hydra.job_logging` or `hydra.hydra_logging`; None for Hydra's choice `none`."""
+    """Resolve `hydra.job_logging` or `hydra.hydra_logging`. Return None if the `none` option is selected."""
     settings: dict[str, Any] = resolve_setting(full_config, key)
     if settings.get("root") is not None:
         return settings
@@ -111,10 +111,10 @@ def check_job_settings(full_config: DictConfig) -> None:
     with current_config(config), importable_launch_directory():
         try:
             settings = read_job_settings(config)
-        except _UnsetVariableError:  # variables such as SLURM_JOB_ID exist only in the job, which validates again
+        except _UnsetVariableError:  # e.g. SLURM_JOB_ID, which is set only in the job; the job repeats this check
             _instantiate_callbacks(config)
             return
-        # The module of a callback may import torch, which reads the environment.
+        # Apply the environment first, because a callback's module may import torch, which reads it on import.
         with override_environment(settings.env), configure_logging("hydra.job_logging", settings.logging) as handlers:
             JobLog(handlers, Path(config.hydra.runtime.output_dir))  # keeps the log files closed
             _instantiate_callbacks(config)
@@ -141,14 +141,14 @@ def load_callbacks(full_config: DictConfig) -> Callbacks:
 def load_job_callbacks(full_config: DictConfig, *, in_sweep: bool, packed: bool) -> Callbacks:
     """Return the running sweep's callbacks if the callback settings match, and new instances otherwise.
 
-    Packed jobs overlap in time, so each gets shallow copies: an attribute assigned in `on_job_start` belongs to the
-    job, and a list that collects results remains shared.
+    Packed jobs (`hydra/launcher=packed`) run at the same time in one process, so each gets shallow copies. An attribute
+    assigned in `on_job_start` then belongs to one job, while a list that collects results remains shared.
     """
-    shared = _live_callbacks.get(repr(resolve_setting(full_config, "hydra.callbacks")))
-    if shared is None or not in_sweep:
+    sweep_callbacks = _live_callbacks.get(repr(resolve_setting(full_config, "hydra.callbacks")))
+    if sweep_callbacks is None or not in_sweep:
         return _instantiate_callbacks(full_config)
     callbacks = Callbacks()
-    callbacks.callbacks = [copy.copy(callback) if packed else callback for callback in shared.callbacks]
+    callbacks.callbacks = [copy.copy(callback) if packed else callback for callback in sweep_callbacks.callbacks]
     return callbacks
 
 

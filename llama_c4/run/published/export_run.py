@@ -1,4 +1,7 @@
-"""Export a run with its fixed set and dataset card for publication: `llama-c4 export RUN --as dataset`."""
+"""Export a run and its dataset card for publication: `llama-c4 export RUN --as dataset`.
+
+If the run trains on a fixed set (a fixed subset of the training data), those tokens are exported too.
+"""
 
 from __future__ import annotations
 
@@ -45,9 +48,9 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
         run_dir: The run folder; an unfinished run is exported up to its current progress.
         to: A new folder, or an earlier dataset export of a run, to which this run is added.
     Raises:
-        CheckpointError: The run is missing or corrupt, or has no checkpoint, or its workers are independent; `to`
-            is another kind of folder, or already has this run's subfolder.
-        DataError: The token cache with the fixed set is missing, or `to` has another fixed set.
+        CheckpointError: The run is missing or corrupt, has no checkpoint, or consists of independent workers. Also
+            raised if `to` exists but is not a dataset export, or already has this run's subfolder.
+        DataError: The token cache with the fixed set is missing, or `to` has a different fixed set.
         TrainingError: The export cannot be written.
     """
     if not (run_dir / "config.yaml").is_file() or not list_checkpoints(run_dir):
@@ -62,7 +65,7 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
             except OSError as error:
                 raise TrainingError(describe_write_error(to, error, needed_bytes=0)) from error
             finally:
-                (to / LOCK_FILE).unlink()  # it names this machine, and the folder will be published
+                (to / LOCK_FILE).unlink()  # do not publish the host name that the lock file contains
         return 0
     with create_dataset_export(to, source=run_dir) as temp_folder:
         _write_run(run_dir, config, temp_folder / card.run, fixed_set=temp_folder / "dataset")
@@ -71,7 +74,7 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
 
 
 def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Path) -> None:
-    """Copy a run and its tokenizer to `folder`. Write its fixed set, or verify the set that is there."""
+    """Copy a run and its tokenizer to `folder`. Write its fixed set to `fixed_set`, or verify an existing copy."""
     stored = load_weights(run_dir)
     if config.data.fixed_tokens is not None:
         cache = open_trained_cache(config, stored.header.cache_identity, checkpoint=stored.path)
@@ -81,7 +84,7 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
         try:
             files |= serialize_tokenizer(find_tokenizer(config, stored))
         except (DataError, CheckpointError) as error:
-            logger.warning(f"exporting without a tokenizer, so recipients cannot generate: {error}")
+            logger.warning(f"exporting without a tokenizer, so the export cannot generate text: {error}")
     copy_run(run_dir, folder)
     for name, content in files.items():
         (folder / name).write_bytes(content)
@@ -92,7 +95,8 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
 def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> None:
     """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums.
 
-    The run's subfolder appears last. After a kill at any earlier point, the same command completes the export.
+    The run's subfolder is moved into place last. If the process is killed before that, repeating the command completes
+    the export.
     """
     staging, readme = to / ".export", to / "README.md"
     shutil.rmtree(staging, ignore_errors=True)  # left by a killed export; the caller holds the lock
@@ -107,19 +111,20 @@ def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> N
             text += b"\n" + section
         (staging / readme.name).write_bytes(text)
         folders = [name for name in ("dataset", card.run) if (staging / name).exists()]
-        replaced = (b"README.md\n", *(f"{name}/".encode() for name in folders))
+        replaced_prefixes = (b"README.md\n", *(f"{name}/".encode() for name in folders))
         lines = (line + b"\n" for line in (to / CHECKSUMS_FILE).read_bytes().splitlines())
-        sums = [line for line in lines if not line[66:].startswith(replaced)]  # 64 hex digits, 2 spaces, path
+        # Each line has 64 hex digits, 2 spaces and the path.
+        checksum_lines = [line for line in lines if not line[66:].startswith(replaced_prefixes)]
         for path in sorted(filter(Path.is_file, staging.rglob("*"))):
             sync_file(path)
-            sums.append(format_checksum_line(path, staging).encode())
-        atomic_write_files({readme: text, to / CHECKSUMS_FILE: b"".join(sums)})
+            checksum_lines.append(format_checksum_line(path, staging).encode())
+        atomic_write_files({readme: text, to / CHECKSUMS_FILE: b"".join(checksum_lines)})
         for name in folders:
             (to / name).parent.mkdir(parents=True, exist_ok=True)
             (staging / name).rename(to / name)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
-    logger.info(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(sums)} files")
+    logger.info(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(checksum_lines)} files")
 
 
 @contextmanager
@@ -135,25 +140,28 @@ def create_dataset_export(to: Path, *, source: Path) -> Iterator[Path]:
     try:
         with atomic_folder(to) as temp_folder:
             yield temp_folder
-            count = write_checksums(temp_folder)
+            num_files = write_checksums(temp_folder)
             for path in filter(Path.is_file, temp_folder.rglob("*")):
                 sync_file(path)
     except FileExistsError as error:
         raise CheckpointError(f"{to}: already exists and will not be overwritten; choose another folder") from error
     except OSError as error:
-        needed = sum(path.stat().st_size for path in source.rglob("*") if path.is_file())
-        raise TrainingError(describe_write_error(to, error, needed_bytes=needed)) from error
-    logger.info(f"wrote {to}: {count} files; verify them with `sha256sum -c SHA256SUMS` in that folder")
+        source_bytes = sum(path.stat().st_size for path in source.rglob("*") if path.is_file())
+        raise TrainingError(describe_write_error(to, error, needed_bytes=source_bytes)) from error
+    logger.info(f"wrote {to}: {num_files} files; verify them with `sha256sum -c SHA256SUMS` in that folder")
 
 
 def choose_subfolder(config: RunConfig) -> str:
-    """Name the run's subfolder as the published collection does. Non-default batch sizes go in `batch_ladder/`."""
-    batch, is_fresh = config.training.batch_tokens, config.data.fixed_tokens is None
+    """Name the run's subfolder, following the layout of the published shawnghu/nanogpt-fullbatch runs.
+
+    A mini-batch run whose batch size differs from its model preset's goes in `batch_ladder/`.
+    """
+    batch_tokens, uses_fresh_data = config.training.batch_tokens, config.data.fixed_tokens is None
     if is_batch_whole_set(config.data, config.training):
         return "full_batch"
-    if batch != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens:
-        return f"batch_ladder/batch_{batch}/{'fresh_data' if is_fresh else 'fixed_set'}"
-    return "fresh_data" if is_fresh else "small_batch_control"
+    if batch_tokens != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens:
+        return f"batch_ladder/batch_{batch_tokens}/{'fresh_data' if uses_fresh_data else 'fixed_set'}"
+    return "fresh_data" if uses_fresh_data else "small_batch_control"
 
 
 def _find_nearest_preset(model: ModelConfig) -> str:

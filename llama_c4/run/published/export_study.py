@@ -1,7 +1,7 @@
 """Export a folder of runs as a dataset of tables: `llama-c4 export FOLDER --as dataset`.
 
     runs.jsonl            one row per run: state, results and the settings that differ between runs
-    recipes.jsonl         one row per recipe: mean loss over seeds, its confidence interval and its runs
+    recipes.jsonl         one row per recipe (runs that differ only in seed): mean loss, confidence interval and runs
     records.jsonl         the records of all runs, with `run` as in runs.jsonl
     configs/RUN.yaml      each run's full config
     README.md, SHA256SUMS
@@ -31,7 +31,7 @@ README = """{header}
 | file | content |
 | --- | --- |
 | `runs.jsonl` | one row per run: state, results (losses in nats per target) and the settings that differ |
-| `recipes.jsonl` | one row per recipe: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
+| `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
 | `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
 | `configs/RUN.yaml` | each run's full config, to reproduce it |
 

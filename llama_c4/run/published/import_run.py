@@ -1,4 +1,8 @@
-"""Resolve a published run, or a checkpoint in it, to the run folder or checkpoint file that commands expect."""
+"""Resolve a published run, or a checkpoint in it, to the run folder or checkpoint file that commands expect.
+
+A published run is a folder in the dataset layout of `published/layout.py`, written by `llama-c4 export --as dataset` or
+by another program. Commands read it through a run folder of symbolic links; see `published/linked_folder.py`.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +41,14 @@ Updates = Collection[int] | Literal["all"] | None
 def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
     """Resolve a published run to its run folder of links, or a checkpoint in it to a checkpoint file.
 
-    Other paths are returned unchanged. Weights published without a llama_c4 checkpoint must be converted, which copies
-    them, so only the requested checkpoints are converted.
+    Other paths are returned unchanged. Weights that were published without a llama_c4 checkpoint must be converted.
+    That copies them, so only the requested checkpoints are converted.
 
     Args:
-        path: A published run, a folder that holds exactly one, or a checkpoint in it.
-        at: The checkpoints needed, if `path` is a run.
-        rebuild: Instead of `at`, an update whose weights will be rebuilt from a checkpoint and stored updates.
+        path: A published run, a folder that holds exactly one, or a checkpoint in a published run.
+        at: The checkpoints to make available, if `path` is a run.
+        rebuild: An update whose weights the caller will rebuild from a checkpoint and the stored parameter updates. If
+            given, the nearest suitable checkpoint is made available instead of `at`.
     Raises:
         CheckpointError: The folder holds several runs, or a requested checkpoint is missing or corrupt.
         TrainingError: The run folder cannot be written.
@@ -51,20 +56,24 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
     run, step = _locate(path)
     if run is None:
         return path
-    view = as_run_folder(run)
-    weights = {
+    linked_folder = as_run_folder(run)
+    weight_files = {
         n: file for folder, n in list_steps(run / CHECKPOINTS_FOLDER) if (file := folder / WEIGHTS_FILE).is_file()
     }
-    _remove_stale_conversions(view, weights)
-    available = [
-        n for _, n in list_steps(run / CHECKPOINTS_FOLDER) if n in weights or (view / get_final_path(n)).exists()
+    _remove_stale_conversions(linked_folder, weight_files)
+    available_steps = [
+        n
+        for _, n in list_steps(run / CHECKPOINTS_FOLDER)
+        if n in weight_files or (linked_folder / get_final_path(n)).exists()
     ]
-    needed = _select_checkpoints(run, available, at if step is None else [step], rebuild) if available else []
-    if unconverted := {n: weights[n] for n in needed if not (view / get_final_path(n)).exists()}:
+    selected_steps = (
+        _select_checkpoints(run, available_steps, at if step is None else [step], rebuild) if available_steps else []
+    )
+    if unconverted := {n: weight_files[n] for n in selected_steps if not (linked_folder / get_final_path(n)).exists()}:
         from llama_c4.run.published.import_weights import convert_to_checkpoints
 
-        convert_to_checkpoints(unconverted, view, published=run)
-    return view if step is None else view / get_final_path(step)
+        convert_to_checkpoints(unconverted, linked_folder, published=run)
+    return linked_folder if step is None else linked_folder / get_final_path(step)
 
 
 def _locate(path: Path) -> tuple[Path | None, int | None]:
@@ -79,21 +88,21 @@ def _locate(path: Path) -> tuple[Path | None, int | None]:
     return _find_single_run(path), None
 
 
-def _remove_stale_conversions(view: Path, weights: dict[int, Path]) -> None:
-    """Delete converted checkpoints whose source has changed; a conversion keeps its source's mtime.
+def _remove_stale_conversions(linked_folder: Path, weight_files: dict[int, Path]) -> None:
+    """Delete the converted checkpoints whose source file has changed, which is detected by a different mtime.
 
-    Checkpoints without a source are kept, because they cannot be recreated.
+    Checkpoints without a source file are kept, because they cannot be recreated.
     """
-    for step, source in weights.items():
-        file = view / get_final_path(step)
+    for step, source in weight_files.items():
+        file = linked_folder / get_final_path(step)
         if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
             file.unlink(missing_ok=True)
 
 
 def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: int | None) -> list[int]:
-    stored = {step for _, step in list_steps(run / UPDATES_FOLDER)}
+    stored_updates = {step for _, step in list_steps(run / UPDATES_FOLDER)}
     if rebuild is not None:
-        reachable = [n for n in available if all(t in stored for t in range(min(n, rebuild), max(n, rebuild)))]
+        reachable = [n for n in available if all(t in stored_updates for t in range(min(n, rebuild), max(n, rebuild)))]
         return [min(reachable or available, key=lambda step: abs(step - rebuild))]
     if at is None:
         return [max(available)]
@@ -102,12 +111,13 @@ def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: i
     if missing := [step for step in at if step not in available]:
         listed = ", ".join(map(str, available))
         raise CheckpointError(f"{run}: no checkpoint after update {missing[0]}; choose from {listed}")
-    # A line probe needs the next update. If that is not stored, it is the difference from the next checkpoint.
-    return [*at, *(step + 1 for step in at if step + 1 in available and step not in stored)]
+    # Measuring the loss along the next parameter update needs that update. If it is not stored, also select the next
+    # checkpoint, so that the update can be computed as the difference between the two.
+    return [*at, *(step + 1 for step in at if step + 1 in available and step not in stored_updates)]
 
 
 def resolve_weights_path(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
-    """Resolve a path like `opened`, for a command that reads weights.
+    """Resolve a path like `resolve_published_run`, for a command that reads weights.
 
     Raises:
         CheckpointError: The published run has no weights.
@@ -126,8 +136,8 @@ def resolve_resume_folder(path: Path) -> Path:
     Args:
         path: A published run or a folder that holds exactly one. Other paths are returned unchanged.
     Raises:
-        CheckpointError: The run is another program's or has no checkpoint, or its run folder holds another run or
-            cannot be created.
+        CheckpointError: The run was trained by another program or has no checkpoint, or its run folder holds another
+            run or cannot be created.
     """
     published = path if is_published(path) else _find_single_run(path)
     if published is None:
@@ -139,7 +149,7 @@ def resolve_resume_folder(path: Path) -> Path:
     config = load_config(published, ["run.on_finished=skip"])
     folder = run_folder(config)
     if folder.exists():
-        is_finished(config, folder)
+        is_finished(config, folder)  # raises if the folder holds another run
         return folder
     try:
         with atomic_folder(folder) as temp_folder:

@@ -28,7 +28,7 @@ from llama_c4.published.readers.nanogpt_fullbatch import check_architecture
 from llama_c4.run.estimate import build_run_plan
 
 FOREIGN_OVERRIDES = ["experiment=speedrun_full_batch"]
-"""The overrides that describe the run whose weights another program published."""
+"""Overrides that reproduce the config of the published shawnghu/nanogpt-fullbatch runs."""
 _TIED_EMBEDDING = "embed"
 """A published tensor that duplicates `lm_head`."""
 
@@ -39,20 +39,21 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
     Args:
         files: Number of completed updates → weight file.
         run_dir: The folder for the checkpoints.
-        published: The published run. Another program's run must have trained the speedrun model.
+        published: The published run. If another program trained it, it must use the speedrun model (modded-nanogpt
+            record 360).
     Raises:
         CheckpointError: A file is corrupt or holds a different model.
         TrainingError: A checkpoint cannot be written.
     """
-    foreign = is_foreign(published)
-    if foreign:
+    is_foreign_run = is_foreign(published)
+    if is_foreign_run:
         check_architecture(RunFiles(published))
-    config = compose_config(FOREIGN_OVERRIDES) if foreign else load_config(published)
-    read = read_foreign_weights if foreign else read_weights_file
+    config = compose_config(FOREIGN_OVERRIDES) if is_foreign_run else load_config(published)
+    read_weights = read_foreign_weights if is_foreign_run else read_weights_file
     header = _build_header(config).to_json()
     for update, file in files.items():
         mtime_ns = file.stat().st_mtime_ns
-        state_dicts = {"engine": {"model": read(file, config.model), "optimizer": None}}
+        state_dicts = {"engine": {"model": read_weights(file, config.model), "optimizer": None}}
         sequences = update * config.training.batch_tokens // config.model.context_length
         progress = {"update": update, "sequences": sequences, "micro_step": 0}
         with TemporaryDirectory(dir=run_dir) as temp_folder:  # several processes may do this at once
@@ -62,7 +63,7 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
 
 
 def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
-    """Read published speedrun weights and convert them to llama_c4's names and shapes, keeping their dtypes.
+    """Read shawnghu/nanogpt-fullbatch weights and convert them to llama_c4's names and shapes, keeping their dtypes.
 
     Raises:
         CheckpointError: The file is corrupt or holds a different model.

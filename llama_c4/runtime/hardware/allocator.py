@@ -24,8 +24,7 @@ def configure_allocator(choice: Literal["auto", "retain", "default"], *, on_cpu:
     """Configure the C heap for the whole process. Call this before torch makes large allocations.
 
     `retain` disables mmap for large blocks, never trims the heap, and grows it in steps of 64 MiB. This is
-    irreversible, so
-    a later `default` leaves the heap unchanged.
+    irreversible, so a later `default` leaves the heap unchanged.
 
     Args:
         choice: `auto` means `retain` on CPU if the C library supports it, except in calls of the Python API.

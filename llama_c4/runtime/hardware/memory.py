@@ -31,8 +31,9 @@ def read_total_memory(device: torch.device) -> int | None:
 
 
 def read_free_memory() -> int | None:
-    """Return the available host memory within cgroup limits, including reclaimable page cache, in bytes; None if
-    unknown.
+    """Return the available host memory in bytes, or None if unknown.
+
+    The result respects cgroup limits and counts reclaimable page cache as available.
     """
     if not MEMINFO.exists():
         return None

@@ -1,10 +1,10 @@
 """Select the kernels that Intel MKL, torch's float32 matmul library on x86, uses on non-Intel CPUs.
 
-MKL checks the CPU vendor before the instruction set. On AMD CPUs with AVX-512 it picks generic kernels, which are a
-fifth slower in matmuls and attention than its AVX-512 kernels, although those run there too. No setting has controlled
-this since MKL_DEBUG_CPU_TYPE was removed in 2020. However, MKL checks the vendor only once and caches the result in
-`mkl_serv_intel_cpu_true.cached`. `runtime.mkl=avx512` sets this flag before the check; MKL still detects the
-instruction set itself. Writing to another library's memory is opt-in.
+MKL checks the CPU vendor before the instruction set. On AMD CPUs with AVX-512 it picks generic kernels, which are about
+20% slower in matmuls and attention than its AVX-512 kernels, although the AVX-512 kernels also run on these CPUs. No
+setting has controlled this since MKL_DEBUG_CPU_TYPE was removed in 2020. However, MKL checks the vendor only once and
+caches the result in `mkl_serv_intel_cpu_true.cached`. `runtime.mkl=avx512` sets this flag before the check; MKL still
+detects the instruction set itself. Because this writes to another library's memory, it is opt-in.
 
 The flag is not an exported symbol, but the function that reads it is. That function begins with
 
@@ -54,7 +54,10 @@ def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool)
 def restore_kernels() -> str:
     """Select the AVX-512 kernels for a run that started with them, if possible; return a message for its log."""
     if error := _enable_avx512():
-        return f"warning: runtime.mkl=auto: the run started with avx512, but {error}; the last digits may differ"
+        return (
+            f"warning: runtime.mkl=auto: the run started with avx512, but {error}; "
+            "results may differ in the last digits"
+        )
     return "runtime.mkl=auto: keeping the avx512 kernels that the run started with"
 
 

@@ -24,9 +24,8 @@ def describe_driver_error() -> str | None:
     """Initialize CUDA and explain a driver incompatibility.
 
     Returns:
-        The problem and its fix, without final punctuation so that callers can extend it. None if CUDA works or fails
-        for
-        another reason, such as a missing driver or GPU.
+        The problem and its fix, without final punctuation so that callers can extend it. None if CUDA works, or if it
+        fails for another reason, such as a missing driver or GPU.
     """
     import torch  # imported lazily: the rest of this module works without torch
 
@@ -49,7 +48,7 @@ def describe_driver_error() -> str | None:
 
 
 def has_kernels_for(capability: tuple[int, int], architectures: Sequence[str]) -> bool:
-    """Check a GPU's compute capability against `torch.cuda.get_arch_list()`; an empty list excludes nothing.
+    """Check whether a GPU's compute capability is covered by `torch.cuda.get_arch_list()`. An empty list gives True.
 
     Binaries (`sm_80`) run on later minor versions of their major version; PTX (`compute_80`) runs on all later GPUs.
     """
