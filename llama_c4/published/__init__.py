@@ -1,1 +1,1 @@
-"""Formats of published runs: our dataset layout and readers for the run folders of other programs."""
+"""Formats of published runs: our layout for exporting runs as datasets, and readers for other programs' runs."""

@@ -1,4 +1,4 @@
-"""Write the dataset card of an exported run: a README.md with YAML front matter that describes the files present."""
+"""Write the dataset card of an exported run: a README.md, with YAML front matter, that describes the exported files."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ ANALYSES = {
 """Analysis key → description."""
 TAGS = ["language-modeling", "training-dynamics", "llama-c4"]
 ROUNDING = {"bfloat16": "2^-8", "float32": "2^-24"}
-"""Largest relative error of a stored entry."""
+"""Storage dtype → largest relative rounding error of a stored value."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +72,7 @@ def format_card_header(title: str) -> str:
 
 
 def write_card(folder: Path, card: DatasetCard) -> None:
-    """Write README.md for a dataset export with its first run."""
+    """Write the README.md of a new dataset export, with a section for its first run."""
     parts = [
         format_card_header(card.title),
         "Training runs of llama_c4 with all their records, one section per run.\n",

@@ -1,16 +1,16 @@
-"""Copy a run into the layout in which full-batch runs are published as datasets.
+"""Copy a run into our layout for publishing runs as datasets, which follows shawnghu/nanogpt-fullbatch.
 
     config.json, config.yaml, metrics.jsonl, result.json, tokenizer.json, tokenizer_info.json
     dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz, dynamics/probe_set_DIGEST.safetensors
-    micro_batches/step_000122.npz            loss and targets of every micro-batch
+    micro_batches/step_000122.npz            loss and token count of every micro-batch
     gradients/step_000122.safetensors        gradient at the weights before the step
     updates/step_000122.safetensors          weights after the step minus weights before it
     token_losses/step_000122.npy             losses at the weights before the step
     checkpoints/step_000123/                 weights after 123 steps, and a resumable checkpoint
     posthoc_curvature/step_000123/           analyses of that checkpoint
 
-Published steps count from 0, whereas our updates count from 1. Update 123 is step 122. It produces checkpoint 123, at
-which the gradient of step 123 is taken.
+The published layout counts steps from 0, whereas llama_c4 counts updates (optimizer steps) from 1, so update 123 is
+step 122. That update produces checkpoint 123, at which the gradient of step 123 is taken.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def copy_run(run_dir: Path, folder: Path) -> None:
                 shutil.copyfile(path, folder / subfolder / f"step_{int(name[1]) - 1:06d}{name[2]}")
     for path in sorted((run_dir / ANALYSIS_FOLDER).glob("update_*")):
         if (name := _ANALYSIS_FOLDER_NAME.fullmatch(path.name)) and any(path.glob("*.json")):
-            # Skip partial results: they contain host names and may still be in use.
+            # Skip partial results (*.parts): they contain host names and may still be in use.
             subfolder = folder / PUBLISHED_ANALYSES / f"step_{int(name[1]):06d}"
             shutil.copytree(path, subfolder, ignore=shutil.ignore_patterns("*.parts"))
 

@@ -1,7 +1,8 @@
-"""Open a published run (see `published/layout.py`) as a run folder of symbolic links.
+"""Open a published run as a run folder of symbolic links, so that all commands can read it.
 
-Commands read this folder and store their results in it; the published folder is never modified. Runs of other programs
-are translated by `published/readers/`. Does not import torch.
+A published run is a dataset export (see `published/layout.py`) or the run folder of another program, which
+`published/readers/` translates. Commands store their results in the linked folder; the published folder is never
+modified. Does not import torch.
 """
 
 from __future__ import annotations
@@ -40,17 +41,17 @@ from llama_c4.published.readers.files import ENVIRONMENT_FILE, RECORDS_FILE, RES
 from llama_c4.published.readers.tiny_llm import RESOLVED_FILE
 from llama_c4.runtime.atomic_io import describe_write_error, format_strict_json
 
-VIEWS = Path("outputs", "caches", "published")
+LINKED_FOLDERS_DIR = Path("outputs", "caches", "published")
 _MAX_ERRORS = 5
 
 
 def is_published(folder: Path) -> bool:
-    """Check whether a folder is a dataset export of a run, or a run of another program; it may be incomplete."""
+    """Check whether a folder holds a dataset export of a run or another program's run, even if incomplete."""
     has_status = (folder / STATUS_FILE).is_file()
     if (folder / CONFIG_FILE).exists() and (has_status or not (folder / SETTINGS_FILE).exists()):
         return False
     if has_status and {"state", "run_id"} <= read_json(folder / STATUS_FILE, []).keys():
-        return False  # our own run folder, which has lost its configuration
+        return False  # a llama_c4 run folder whose config.yaml is missing
     if (folder / RESOLVED_FILE).is_file() and (has_status or (folder / RESULT_FILE).is_file()):
         return True
     return (folder / RECORDS_FILE).is_file() or any((folder / CHECKPOINTS_FOLDER).glob(f"step_*/{WEIGHTS_FILE}"))
@@ -62,21 +63,21 @@ def is_foreign(folder: Path) -> bool:
 
 
 def as_run_folder(published: Path) -> Path:
-    """Create or update the run folder of links to a published run, and return its path.
+    """Create or update the folder of links to a published run, and return its path.
 
     Raises:
         TrainingError: The folder cannot be written.
     """
     published, first_record = published.resolve(), b""
     with suppress(FileNotFoundError), (published / RECORDS_FILE).open("rb") as records:
-        first_record = records.readline()  # distinguishes it from an earlier run at the same path
+        first_record = records.readline()  # distinguishes this run from an earlier run at the same path
     digest = hashlib.sha256(os.fsencode(published) + first_record).hexdigest()[:12]
-    view = VIEWS / f"{published.name}-{digest}"
+    linked_folder = LINKED_FOLDERS_DIR / f"{published.name}-{digest}"
     try:
-        link_run(published, view)
+        link_run(published, linked_folder)
     except OSError as error:
-        raise TrainingError(describe_write_error(view, error, needed_bytes=0)) from error
-    return view
+        raise TrainingError(describe_write_error(linked_folder, error, needed_bytes=0)) from error
+    return linked_folder
 
 
 def link_run(published: Path, folder: Path) -> None:
@@ -140,7 +141,8 @@ def _translate(published: Path, folder: Path) -> None:
     run = read_foreign_run(files)
     settings = dict(run.settings)
     if "runtime.seed" not in settings or all(key.startswith(("run.", "runtime.")) for key in settings):
-        # Grouping runs needs both a seed and a recipe. Without them, each folder is a separate recipe.
+        # Runs can be grouped as seeds of one configuration only if both the seed and the settings are known.
+        # Otherwise, add a setting that is unique to this folder, so that the run is not grouped with others.
         settings["folder"] = "/".join(published.parts[-2:])
     errors = list(dict.fromkeys(files.errors))
     if len(errors) > _MAX_ERRORS:

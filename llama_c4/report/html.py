@@ -38,6 +38,7 @@ IMAGE_SUFFIXES = {".pdf", ".svg", ".png", ".eps", ".jpg", ".jpeg"}
 MAX_ALERTS = 10
 
 Drawings = Mapping[tuple[Plot, Layout], Markup]
+"""(plot, layout) → inline SVG."""
 
 
 def write_report(run_dirs: Sequence[Path], out: Path, *, formats: Collection[str] = ()) -> None:
@@ -74,8 +75,8 @@ def write_page(
     Args:
         runs: One or more runs, best first.
         title: Page title; defaults to the run's name or the number of runs.
-        front: Markup to insert before the runs.
-        is_ranked: Whether `front` already contains a ranking of the recipes.
+        front: HTML to insert at the top of the page, below the title.
+        is_ranked: Whether `front` already contains a ranking of the recipes (configurations apart from their seeds).
 
     Raises:
         TrainingError: The files cannot be written.
@@ -105,14 +106,13 @@ def write_page(
         needed_bytes = sum(map(len, contents.values()))
         raise TrainingError(
             f"{describe_write_error(out, error, needed_bytes=needed_bytes)}. No report was written. "
-            f"Free some space, or "
-            "choose another --out."
+            "Free some space, or choose another --out."
         ) from error
 
 
 def _check_out(out: Path) -> None:
     if out.is_dir():
-        raise ConfigError(f"--out {out}: is a folder; expected an HTML file, such as {out / 'report.html'}")
+        raise ConfigError(f"--out {out} is a folder; expected an HTML file, such as {out / 'report.html'}")
     if out.suffix.lower() in IMAGE_SUFFIXES:
         raise ConfigError(
             f"--out {out}: expected an HTML file, such as {out.with_suffix('.html')}. Add --format pdf for PDF figures."
@@ -257,8 +257,8 @@ def _render_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Mar
     ]
     symbols = {"x": "× and shading", "v": "▼"}
     notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.undrawable_marks(lines))
-    if spread := plot.describe_bands(lines):
-        notes += f" Curves are means across seeds; bands and bars: {spread}."
+    if band_description := plot.describe_bands(lines):
+        notes += f" Curves are means across seeds; bands and bars: {band_description}."
     legend = element("ul.legend", legend_items) if legend_items else EMPTY_MARKUP
     caption = element("figcaption", plot.caption + notes)
     return element("figure", element("h3", plot.title), svgs, legend, caption, attributes={"id": plot.name})

@@ -1,4 +1,4 @@
-"""Released import path of `scan`, which is defined in `llama_c4.results.run_summary`."""
+"""Keep the import path `llama_c4.report.ledger.scan` working. `scan` is defined in `llama_c4.results.run_summary`."""
 
 from llama_c4.results.run_summary import RunSummary, scan
 

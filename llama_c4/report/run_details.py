@@ -1,4 +1,4 @@
-"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and lineage."""
+"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and resume history."""
 
 from __future__ import annotations
 
@@ -53,16 +53,16 @@ def render_legend_key(index: int) -> Markup:
 
 def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
-    measured = run.evaluated or run.headline
+    evaluation = run.evaluated or run.headline
     scope = "full validation split" if run.final_loss is not None else "latest validation subset"
     if run.evaluated:
         scope = f"full validation split, from `llama-c4 evaluate` after update {run.evaluated.get('update')}"
     non_embedding = run.environment.get("non_embedding_parameters")
     training, elapsed = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
-        ("loss", formatting.format_loss(measured.get("loss")), f"nats per target, {scope}"),
-        ("perplexity", formatting.format_compact(measured.get("perplexity")), scope),
-        ("bits per byte", formatting.format_loss(measured.get("bits_per_byte")), scope),
+        ("loss", formatting.format_loss(evaluation.get("loss")), f"nats per target, {scope}"),
+        ("perplexity", formatting.format_compact(evaluation.get("perplexity")), scope),
+        ("bits per byte", formatting.format_loss(evaluation.get("bits_per_byte")), scope),
         (
             "targets",
             formatting.format_compact(run.targets),

@@ -1,4 +1,4 @@
-"""Render the report's table of recipes, with mean losses across seeds and confidence intervals."""
+"""Render the report's table of recipes (configurations apart from their seeds), with mean losses and their CIs."""
 
 from __future__ import annotations
 
@@ -42,23 +42,23 @@ def _rank_by(recipes: Sequence[RecipeRuns], get_loss: Callable[[RunSummary], flo
 
 def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[str, RankingEntry]]) -> Markup:
     """Render one row per recipe with the settings that differ, sorted by the first loss column."""
-    (name, first), *others = columns.items()
-    order = {recipe: index for index, recipe in enumerate(first)}
+    (name, main_entries), *other_columns = columns.items()
+    order = {recipe: index for index, recipe in enumerate(main_entries)}
     keys = find_differing_keys(
         [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED, DATA_SEED)} for r in recipes]
     )
     headings = [element("th", key) for key in keys]
     headings += [element("th.number", name), element("th", "may be the best"), element("th.number", "Δ loss")]
-    headings += [element("th.number", heading) for heading in (*(heading for heading, _ in others), "seeds")]
+    headings += [element("th.number", heading) for heading in (*(heading for heading, _ in other_columns), "seeds")]
     rows = []
     for recipe in sorted(recipes, key=lambda recipe: order.get(recipe.label, len(order))):
-        entry = first.get(recipe.label)
+        entry = main_entries.get(recipe.label)
         cells = [element("td.setting", format_setting_value(recipe.runs[0].settings, key)) for key in keys]
         cells += [
             element("td.number", format_loss_with_ci(entry)),
             element("td", "yes" if entry and entry.may_be_best else ""),
         ]
-        other_losses = [format_loss_with_ci(entries.get(recipe.label)) for _, entries in others]
+        other_losses = [format_loss_with_ci(entries.get(recipe.label)) for _, entries in other_columns]
         cells += [
             element("td.number", text)
             for text in (format_gap_to_best(entry), *other_losses, _format_seed_counts(recipe))

@@ -1,6 +1,8 @@
 """The study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
 
-Backticks in these strings delimit code spans, so `_escape_backticks` removes them from user-supplied text.
+A study is a set of runs with comparable losses, and a recipe is a configuration apart from its seeds.
+
+Backticks in the generated text delimit code spans, so `_escape_backticks` replaces them in user-supplied text.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ HEADER = ("setting", "best value", "Δ loss", "95% CI", "df", "p", "n", "result"
 IS_NUMERIC_COLUMN = (False, False, True, False, True, True, True, False)
 RESULTS = {"worse": "significantly worse", "equal": "equivalent", "undecided": "inconclusive", "observed": "not tested"}
 LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "selection bias", "made by": "provenance"}
-"""JSON key of a fact → its label on the page, where they differ."""
+"""JSON key → its label on the card, for the keys whose label is different."""
 TABLE_CAPTION = (
     "Each row compares the best recipe that has this value with the best recipe overall, in nats per token. The 95% "
     f"confidence intervals (CI) are simultaneous. Equivalent means that the CI is within ±{TIE:g}."
@@ -176,25 +178,25 @@ def _describe_selection_bias(ranking: Ranking) -> str:
     best, *others = ranking.entries
     text = (
         f"the lowest of {len(ranking.entries):,} means is about {ranking.selection_bias:.4f} too low if all recipes "
-        f"are equal"
+        "are equal"
     )
-    shared = {seed for entry in others for seed in ranking.losses[entry.recipe]}
-    extra = [loss for seed, loss in ranking.losses[best.recipe].items() if seed not in shared]
-    if not 0 < len(extra) < best.seeds:
+    shared_seeds = {seed for entry in others for seed in ranking.losses[entry.recipe]}
+    extra_seed_losses = [loss for seed, loss in ranking.losses[best.recipe].items() if seed not in shared_seeds]
+    if not 0 < len(extra_seed_losses) < best.seeds:
         return text
     return (
-        f"{text}. The seeds that only the best recipe has give {fmean(extra):.4f} "
-        f"({_format_seed_count(len(extra))}), which is unbiased if they were run after it was selected"
+        f"{text}. On seeds that no other recipe was run with, the best recipe's loss is {fmean(extra_seed_losses):.4f} "
+        f"({_format_seed_count(len(extra_seed_losses))}), which is unbiased if these seeds were run after the selection"
     )
 
 
 def _describe_fixed_settings(study: Study) -> str:
-    constant = study.fixed_settings
-    listed_keys = [key for key in IMPORTANT_KEYS if constant.get(key, "null") != "null"][:10]
+    fixed_settings = study.fixed_settings
+    listed_keys = [key for key in IMPORTANT_KEYS if fixed_settings.get(key, "null") != "null"][:10]
     sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
     parts = [f"{formatting.format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
-    parts += [_format_override(key, constant[key]) for key in listed_keys]
-    num_unlisted = len(constant) - len(listed_keys)
+    parts += [_format_override(key, fixed_settings[key]) for key in listed_keys]
+    num_unlisted = len(fixed_settings) - len(listed_keys)
     return ", ".join([*parts, *([f"{num_unlisted} more settings"] if num_unlisted else [])])
 
 
@@ -215,8 +217,8 @@ def _describe_cost(study: Study) -> str:
     total = seconds(study.runs)
     text = f"{format_count(len(study.runs), 'run')}, {format_duration(total)} in total"
     worse = [entry.recipe for entry in study.ranking.entries if _is_worse(entry)]
-    spent = sum(seconds(study.recipes[recipe].runs) for recipe in worse)
-    return f"{text}, {spent / total:.0%} of it on significantly worse recipes" if spent else text
+    seconds_on_worse = sum(seconds(study.recipes[recipe].runs) for recipe in worse)
+    return f"{text}, {seconds_on_worse / total:.0%} of it on significantly worse recipes" if seconds_on_worse else text
 
 
 def _describe_provenance(study: Study) -> str:
@@ -255,15 +257,15 @@ def _format_result(effect: SettingEffect) -> str:
     return "worse (one run, no CI)" if effect.is_far else RESULTS[effect.verdict]
 
 
-def _write_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
-    """Write the paragraphs before the first study, as unescaped plain text."""
+def _build_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
+    """Build the paragraphs before the first study, as unescaped plain text."""
     return [_describe_question(question), *([TABLE_CAPTION] if any(study.effects for study in all_studies) else [])]
 
 
 def _describe_omitted_rows(study: Study) -> list[str]:
     """Return a note on the number of effects that the table omits, if any."""
     num_omitted = len(study.effects) - MAX_EFFECT_ROWS
-    return [f"`--json` has {format_count(num_omitted, 'row')} more."] if num_omitted > 0 else []
+    return [f"{format_count(num_omitted, 'more row')} in the `--json` output."] if num_omitted > 0 else []
 
 
 def _format_override(key: str, value: str) -> str:
@@ -293,7 +295,7 @@ def _format_code(text: str) -> str:
     return f"`{_escape_backticks(text)}`"
 
 
-# --- output formats---------------------------------------------------------------------------------------------------
+# --- output formats ---------------------------------------------------------------------------------------------------
 
 
 def build_table(all_studies: Sequence[Study]) -> Table:
@@ -316,8 +318,8 @@ def build_table(all_studies: Sequence[Study]) -> Table:
         )
         notes += [f"{study.name}: {text}" if study.name else text for text in texts]
     header = ["study", "setting", "value", "best value", "n", "difference", *TEST_COLUMNS, "result"]
-    first = 0 if any(study.name for study in all_studies) else 1
-    return Table(header[first:], [row[first:] for row in rows], notes)
+    first_column = 0 if any(study.name for study in all_studies) else 1
+    return Table(header[first_column:], [row[first_column:] for row in rows], notes)
 
 
 def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
@@ -325,7 +327,7 @@ def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) ->
     all_studies = read_studies(folder) if all_studies is None else all_studies
     parts = [
         f"# Results of {_format_code(folder.resolve().name)}",
-        *map(escape_markdown, _write_introduction(all_studies, read_question(folder))),
+        *map(escape_markdown, _build_introduction(all_studies, read_question(folder))),
     ]
     for study in all_studies:
         if study.name:
@@ -384,7 +386,7 @@ def render_study_section(all_studies: Sequence[Study], question: Mapping[str, st
     multi_run_studies = [study for study in all_studies if len(study.runs) > 1]
     if not multi_run_studies:
         return EMPTY_MARKUP
-    head = [element("p.muted", text) for text in _write_introduction(multi_run_studies, question)]
+    head = [element("p.muted", text) for text in _build_introduction(multi_run_studies, question)]
     return join_markup(element("h2", "Summary"), head, [_render_study(study) for study in multi_run_studies])
 
 

@@ -26,11 +26,11 @@ DARKEST_PERCENT = 60
 
 @dataclass(frozen=True, kw_only=True)
 class SweepPoint:
-    """One point of a sweep.
+    """One configuration of a sweep, with its losses across seeds.
 
     Attributes:
         recipe: Swept key → value.
-        loss: Mean across seeds, in nats per target; None if missing.
+        loss: Mean across seeds, in nats per token; None if missing.
         losses: Seed → loss.
         half_width: Half-width of the mean's 95% CI; None if unknown.
         reason: Why the loss is missing.
@@ -44,7 +44,7 @@ class SweepPoint:
 
 
 def find_swept_keys(points: Sequence[SweepPoint]) -> list[str]:
-    """List the keys that have more than one value, in recipe order."""
+    """List the keys that have more than one value, in the order of `SweepPoint.recipe`."""
     keys = points[0].recipe if points else ()
     return [key for key in keys if len({formatting.format_setting(point.recipe[key]) for point in points}) > 1]
 
@@ -87,8 +87,10 @@ def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[Fitted
         {str(index): point.losses for index, point in enumerate(chain.from_iterable(series))}
     )
     diverged: Mapping[Any, float] = {None: math.nan}
-    cells = [{p.recipe[key]: p.losses if p.loss is not None else diverged for p in points} for points in series]
-    fits = [fit_optimum(losses, noise) if noise else None for losses in cells]
+    losses_by_line = [
+        {p.recipe[key]: p.losses if p.loss is not None else diverged for p in points} for points in series
+    ]
+    fits = [fit_optimum(losses, noise) if noise else None for losses in losses_by_line]
     return [None if fit is None else fit.minimum for fit in fits]
 
 

@@ -39,8 +39,10 @@ def is_corpus_key(key: str) -> bool:
 
 
 def _get_corpus_settings(run: RunSummary) -> dict[str, Any]:
-    kept = {key: value for key, value in run.settings.items() if key.startswith("data.") and is_corpus_key(key)}
-    return kept | {"model.vocab_size": run.settings.get("model.vocab_size")}
+    data_settings = {
+        key: value for key, value in run.settings.items() if key.startswith("data.") and is_corpus_key(key)
+    }
+    return data_settings | {"model.vocab_size": run.settings.get("model.vocab_size")}
 
 
 def _format_vocabulary(corpus: dict[str, Any]) -> str:

@@ -31,11 +31,13 @@ _SECANT = "secant/"
 
 
 def load_dynamics(run: RunSummary) -> RunSummary:
-    """Return the run with dynamics/scalars.jsonl and the results in dynamics/analysis added to its records.
+    """Return a copy of the run whose records include dynamics/scalars.jsonl and the results in dynamics/analysis.
 
-    Scalar rows have the kind `dynamics`, and some also get the arrays of their curves. Post-hoc curvature results use
-    the same kind and keys; other results use their analysis name as the kind. The newest result per analysis and
-    update is used, and results for individual packed workers are skipped.
+    Rows of scalars.jsonl and post-hoc curvature results have the kind `dynamics`. Other post-hoc results have their
+    analysis name as the kind. A few rows also get the arrays of their curves, for plotting.
+
+    If an analysis was repeated for an update, the newest result is used. Results for individual workers of simulated
+    decentralized training are skipped.
     """
     errors: list[str] = []
     scalars = run.path / "dynamics" / "scalars.jsonl"
@@ -45,7 +47,7 @@ def load_dynamics(run: RunSummary) -> RunSummary:
     )
     if len(rows) < expected_rows:
         errors.append(f"{scalars}: measurements are missing (found {len(rows)} of {expected_rows} rows)")
-    has_arrays = (run.path / ARRAYS_FOLDER).is_dir()  # a published run may lack them
+    has_arrays = (run.path / ARRAYS_FOLDER).is_dir()  # a downloaded run may lack the arrays
     for scalar_key, array_keys in _CURVES.items() if has_arrays else ():
         for row in subsample_rows([row for row in rows if row.get(scalar_key) is not None]):
             row |= _read_arrays(run.path / ARRAYS_FOLDER / f"update_{row['update']:08d}.npz", array_keys, errors)
@@ -62,20 +64,20 @@ def subsample_rows(rows: Sequence[R]) -> list[R]:
 
 
 def _split_secant_row(row: dict[str, Any]) -> list[dict[str, Any]]:
-    """Move a row's secant statistics into a row for the previous update, which they describe.
+    """Move a row's secant statistics into a separate row for the previous update, which is the update they describe.
 
-    A secant needs the next gradient, so it is logged one update late. Secants exist only in full-batch runs, where
-    all updates have the same number of targets.
+    A secant (the gradient difference across an update) needs the next gradient, so it is logged one update late.
+    Secants exist only in full-batch runs, where all updates have the same number of tokens.
     """
     if not (secant := {key: value for key, value in row.items() if key.startswith(_SECANT)}):
         return [row]
     previous_update = row["update"] - 1
-    head = {
+    previous_row = {
         "kind": row["kind"],
         "update": previous_update,
         "targets": row["targets"] * (previous_update - 1) // previous_update,
     }
-    return [head | secant, {key: value for key, value in row.items() if key not in secant}]
+    return [previous_row | secant, {key: value for key, value in row.items() if key not in secant}]
 
 
 def _read_analysis_results(folder: Path, errors: list[str]) -> list[dict[str, Any]]:
@@ -91,7 +93,7 @@ def _read_analysis_results(folder: Path, errors: list[str]) -> list[dict[str, An
 
 
 def _read_arrays(path: Path, names: tuple[str, ...] | None, errors: list[str]) -> dict[str, Any]:
-    """Read arrays from an .npz file by name. If it is corrupt, append to `errors` and return no arrays."""
+    """Read arrays from an .npz file by name. If the file is corrupt, append to `errors` and return no arrays."""
     try:
         with np.load(path, allow_pickle=False) as archive:
             return {name: archive[name] for name in names or archive.files}

@@ -1,4 +1,4 @@
-"""Group the final losses of runs by recipe and seed, as input for `llama_c4.stats`."""
+"""Group final losses by recipe (a configuration apart from its seeds) and seed, as input for `llama_c4.stats`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class RecipeRuns:
 
     @property
     def losses(self) -> dict[Hashable, float]:
-        """Seed → final loss on the full validation split, in nats per target; NaN if the run diverged.
+        """Seed → final loss on the full validation split, in nats per token; NaN if the run diverged.
 
         Runs without a final loss are omitted. If several runs have the same seed, the first is used.
         """
@@ -39,12 +39,15 @@ class RecipeRuns:
 
 
 def get_final_loss(run: RunSummary) -> float | None:
-    """Return the final loss, falling back to `llama-c4 evaluate` of the final weights; NaN if the run diverged."""
+    """Return a run's final loss; NaN if it diverged.
+
+    If training logged no final loss, use the result of `llama-c4 evaluate` on the final weights, if any.
+    """
     if run.is_diverged:
         return math.nan
     evaluated = run.evaluated or {}
-    is_last = evaluated.get("targets") == run.total_targets
-    return evaluated.get("loss") if run.final_loss is None and is_last else run.final_loss
+    is_final_checkpoint = evaluated.get("targets") == run.total_targets
+    return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
 
 
 def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
@@ -62,9 +65,10 @@ def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
 
 
 def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRuns]:
-    """Find the recipes on the first run's corpus whose mean is within `NEAR` of `loss`, for a variance estimate."""
+    """Find the recipes on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     groups: dict[str, list[RunSummary]] = {}
-    for run in next(iter(group_by_corpus(runs).values())):  # split by folder too: the code may differ
+    # Also group by parent folder, because runs in different folders may have been trained with different code.
+    for run in next(iter(group_by_corpus(runs).values())):
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
     recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
     return [recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR]

@@ -1,4 +1,7 @@
-"""Build short labels for runs from the settings in which they differ."""
+"""Build short labels for runs from the settings in which they differ.
+
+Recipe settings are the settings that affect the results, other than the seeds.
+"""
 
 from __future__ import annotations
 
@@ -70,16 +73,18 @@ def with_model_name(settings: Settings) -> Settings:
 
 def _select_label_keys(runs: Sequence[Settings], keys: Sequence[str]) -> list[str]:
     """Select a minimal set of keys that distinguishes the runs, then add recipe keys up to `MAX_LABEL_KEYS`."""
-    kept: list[str] = []
+    selected: list[str] = []
     for key in keys:
-        if _count_distinct(runs, [*kept, key]) > _count_distinct(runs, kept):
-            kept.append(key)
-    for key in reversed(kept):
-        others = [other for other in kept if other != key]
-        if _count_distinct(runs, others) == _count_distinct(runs, kept):
-            kept = others
-    extra = [key for key in keys if key not in kept and is_recipe_key(key)][: max(0, MAX_LABEL_KEYS - len(kept))]
-    return [key for key in keys if key in (*kept, *extra)]
+        if _count_distinct(runs, [*selected, key]) > _count_distinct(runs, selected):
+            selected.append(key)
+    for key in reversed(selected):
+        others = [other for other in selected if other != key]
+        if _count_distinct(runs, others) == _count_distinct(runs, selected):
+            selected = others
+    extra = [key for key in keys if key not in selected and is_recipe_key(key)][
+        : max(0, MAX_LABEL_KEYS - len(selected))
+    ]
+    return [key for key in keys if key in (*selected, *extra)]
 
 
 def _count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
@@ -99,7 +104,10 @@ def is_recipe_key(key: str) -> bool:
 
 
 def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
-    """Format a label. `*.name` values have no key, and settings that the run lacks are omitted unless it lacks all."""
+    """Format a label as `key=value` pairs, or just the value for a `*.name` key.
+
+    Settings that the run lacks are omitted, unless that would leave the label empty.
+    """
     present = {key: display_key for key, display_key in display_keys.items() if key in settings} or display_keys
     parts = [
         (key, display_key, _shorten_value(format_setting_value(settings, key))) for key, display_key in present.items()
@@ -108,7 +116,7 @@ def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
 
 
 def _shorten_value(value: str) -> str:
-    """Shorten a per-worker list to its first and last entries, and a long value to its end, where paths differ."""
+    """Shorten a per-worker list to its first and last entries. Of a long value keep the end, where paths differ."""
     if value.startswith("[") and value.count(",") > 1:
         return f"[{value[1:].split(',')[0]},…,{value[:-1].rpartition(',')[2]}]"
     return value if len(value) <= _MAX_VALUE_CHARS else f"…{value[1 - _MAX_VALUE_CHARS :]}"
@@ -171,5 +179,5 @@ def _count_common_prefix(names: Sequence[list[str]]) -> int:
 
 def elide_middle(name: str, max_chars: int = MAX_NAME_CHARS) -> str:
     """Replace the middle of a name with `…` if it is longer than `max_chars`."""
-    keep = (max_chars - 1) // 2
-    return name if len(name) <= max_chars else f"{name[:keep]}…{name[-keep:]}"
+    chars_per_side = (max_chars - 1) // 2
+    return name if len(name) <= max_chars else f"{name[:chars_per_side]}…{name[-chars_per_side:]}"

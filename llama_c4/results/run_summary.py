@@ -1,8 +1,13 @@
 """Read run folders as summaries of their settings, progress and metrics.
 
-Only files are read, so this works during training, without torch, and for runs of older versions: settings are plain
-dotted keys and values, not validated against the current schema. A truncated last line, which a crash can leave, is
-ignored. Any other corruption is recorded with its file and line, and does not prevent reading the remaining data.
+This module only reads files and does not import torch, so it works while a run is training. It also reads runs of older
+versions, because settings are plain dotted keys and values that are not validated against the current schema.
+
+A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
+does not prevent reading the remaining data.
+
+A target is a predicted token. Packed workers are the workers of simulated decentralized training. A published run is a
+dataset export of a run, or the run folder of another program.
 """
 
 from __future__ import annotations
@@ -36,7 +41,8 @@ _EVALUATION_DATA_KEYS = (
     *("evaluation.subset_blocks", "evaluation.subset_seed", "evaluation.context_length"),
     *("evaluation.sampled_train_tokens", "evaluation.sample_blocks"),
 )
-"""Settings that do not affect training but select the evaluation data, so their losses are not comparable."""
+"""Settings that select the evaluation data. Runs that differ in them train alike, but their losses are not comparable.
+"""
 _OLD_RUN = re.compile(r"\.old-\d+$")
 _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
@@ -49,14 +55,14 @@ class RunSummary:
         settings: Dotted key → value from config.yaml, in file order.
         status: Contents of status.json; empty if the file is missing.
         result: Contents of result.json; empty until the run has ended.
-        lineage: Lines of lineage.jsonl, one per attempt.
+        lineage: Lines of lineage.jsonl, one each time the run was started or resumed.
         records: Lines of metrics.jsonl. NaN and infinity are restored from their "<field>_nonfinite" entries.
         faults: Error messages for corrupt data, each with its file and line.
         has_process: Whether a process holds the folder's lock; None if this machine cannot determine that.
         seen_at: Time of the last write, in seconds since the epoch.
         evaluations: Lines of evaluations.jsonl, one per `llama-c4 evaluate`.
         has_state: Whether there is a checkpoint to evaluate or resume from.
-        published: The original folder of a published run. `path` is then a folder of links to its files.
+        published: The original folder of a published run, whose `path` is a folder of links to it; otherwise None.
     """
 
     path: Path
@@ -86,9 +92,10 @@ class RunSummary:
     def recipe(self) -> str:
         """A key built from the settings that affect the results. Runs that differ only in their seeds share it."""
         legacy_defaults = added_settings()  # for runs that predate a setting
-        is_full_batch = self.settings.get("trainer.name") == "full_batch"  # micro-batch size affects its rounding
-        kept = ((key, value) for key, value in self.settings.items() if legacy_defaults.get(key, ...) != value)
-        return repr(sorted(item for item in kept if _defines_recipe(item[0], is_full_batch)))
+        # In full-batch training, the micro-batch size affects rounding, so it is part of the recipe.
+        is_full_batch = self.settings.get("trainer.name") == "full_batch"
+        non_legacy = ((key, value) for key, value in self.settings.items() if legacy_defaults.get(key, ...) != value)
+        return repr(sorted(item for item in non_legacy if _defines_recipe(item[0], is_full_batch)))
 
     @property
     def state(self) -> str:
@@ -107,7 +114,9 @@ class RunSummary:
 
     @property
     def rank(self) -> tuple[bool, int, float]:
-        """A sort key: runs by final loss, then by subset loss, then runs without a loss, and diverged runs last."""
+        """A sort key: first runs with a final loss, then with only a subset loss, then with no loss, then diverged
+        runs.
+        """
         losses = (self.final_loss, self.subset_loss)
         tier, loss = next(((i, x) for i, x in enumerate(losses) if x is not None and math.isfinite(x)), (2, 0.0))
         return self.is_diverged, tier, loss
@@ -120,7 +129,7 @@ class RunSummary:
 
     @cached_property
     def diverged_workers(self) -> list[int]:
-        """Independent packed workers that diverged while the others continued training."""
+        """Indices of the packed workers that diverged while the other, independent workers continued training."""
         workers = [record.get("worker") for record in self.of_kind("diverged")]
         workers += self.result.get("diverged_workers") or []
         return sorted({worker for worker in workers if isinstance(worker, int)})
@@ -133,15 +142,16 @@ class RunSummary:
 
     @property
     def final_loss(self) -> float | None:
-        """Loss on the full validation split after the last update, in nats per target."""
+        """Loss on the full validation split after the last update, in nats per token."""
         loss = self.result.get("loss")
         return loss if loss is not None else self._get_latest("final_validation", "loss")
 
     @property
     def evaluated(self) -> Record | None:
-        """The newest full-split result of `llama-c4 evaluate` for the latest evaluated checkpoint.
+        """The result of `llama-c4 evaluate` on the full validation split, for a run that has no final loss.
 
-        None if the run has a final loss. Results for individual packed workers are ignored.
+        If there are several results, this is the newest result for the latest checkpoint. Results for individual packed
+        workers are ignored.
         """
         if self.final_loss is not None:
             return None
@@ -161,18 +171,18 @@ class RunSummary:
 
     @property
     def subset_loss(self) -> float | None:
-        """Loss of the latest subset validation, nats per target."""
+        """Latest loss on the validation subset, in nats per token."""
         return self._get_latest("validation", "loss")
 
     @property
     def best_subset_loss(self) -> float | None:
-        """Smallest finite loss of the subset validations."""
+        """Smallest finite loss on the validation subset."""
         losses = [r["loss"] for r in self.of_kind("validation") if _is_finite(r.get("loss"))]
         return min(losses, default=None)
 
     @property
     def training_sample_loss(self) -> float | None:
-        """Latest loss on the fixed sample of the training set, in nats per target."""
+        """Latest loss on the fixed sample of the training set, in nats per token."""
         return self._get_latest("training_sample", "loss")
 
     @property
@@ -186,7 +196,7 @@ class RunSummary:
 
     @property
     def draw(self) -> Hashable:
-        """A key for pairing runs: the seed, or (seed, data seed) if the data order has a different seed."""
+        """The run's seeds, as a key for pairing runs: the seed, or (seed, data seed) if the two differ."""
         seed = tuple(self.seed) if isinstance(self.seed, list) else self.seed
         data_seed = self.settings.get(DATA_SEED)
         return seed if data_seed in (None, seed) else (seed, data_seed)
@@ -197,17 +207,17 @@ class RunSummary:
 
     @property
     def targets(self) -> int | None:
-        """Prediction targets consumed."""
+        """Number of targets (predicted tokens) trained on so far."""
         return _first_not_none(self.status.get("targets"), self._get_latest("train", "targets"))
 
     @property
     def total_targets(self) -> int | None:
-        """Prediction targets in the training budget."""
+        """Number of targets in the training budget."""
         return _first_not_none(self.status.get("total_targets"), self.result.get("total_targets"))
 
     @property
     def rate(self) -> float | None:
-        """Training throughput in targets per second: the median over logging windows, which ignores warm-up."""
+        """Training throughput in targets per second: the median over logging windows, which ignores a slow start."""
         rates = [r["targets_per_second"] for r in self.of_kind("train") if _is_finite(r.get("targets_per_second"))]
         return median(rates) if rates else None
 
@@ -281,7 +291,7 @@ def read_run(run_dir: Path) -> RunSummary:
 
 
 def scan(folder: Path) -> list[RunSummary]:
-    """Read every run folder at or below a folder, sorted by path. A sweep's job folder gives the sweep's runs.
+    """Read every run folder at or below a folder, sorted by path. For a sweep's job folder, read that sweep's runs.
 
     Subfolders of run folders, token caches, hidden folders and runs archived by a restart (NAME.old-N) are skipped.
 
@@ -296,7 +306,7 @@ def scan(folder: Path) -> list[RunSummary]:
 
 
 def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
-    """Log what was skipped in other programs' runs, and each distinct set of assumed conventions once."""
+    """Warn about unreadable data in other programs' runs, and once per set of assumptions made about their format."""
     names_by_assumptions: dict[str, list[str]] = {}
     for run in runs:
         for error in run.status.get("read_errors", ()):
@@ -316,7 +326,7 @@ def _read_planned_runs(folder: Path) -> list[Path]:
 
 
 def find_run_folders(folder: Path) -> Iterator[Path]:
-    """Yield the run folders at or below a folder, with the exclusions of `scan`."""
+    """Yield the run folders at or below a folder, skipping the folders that `scan` documents."""
     if is_hydra_output(folder):
         return
     if is_published(folder):

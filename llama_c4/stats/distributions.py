@@ -48,15 +48,16 @@ def minimum_detectable_effect(df: float, *, power: float = 0.8, level: float = 0
             return float(ncx2.sf(critical**2, 1, effect**2)) - power
         return float(ncf.sf(critical**2, 1, df, effect**2)) - power
 
-    with np.errstate(divide="ignore"):  # SciPy 1.13 warns at 1 degree of freedom, although its result is right
+    with np.errstate(divide="ignore"):  # SciPy 1.13 warns at 1 degree of freedom, although its result is correct
         return find_root(excess_power, 1e-3, 2 * critical + 4)
 
 
 def tukey_tail(t: float, groups: int, df: float) -> float:
     """Compute the p-value of a t statistic, adjusted for all pairwise comparisons of `groups` means.
 
-    This is `scipy.stats.studentized_range.sf(|t| √2, groups, freedom)` to within 1e-4. That call evaluates a double
-    integral, too slow for thousands of recipes, so its inner integral is tabulated once per number of groups.
+    This equals `scipy.stats.studentized_range.sf(|t| √2, groups, df)` to within 1e-4. SciPy evaluates a double
+    integral, which is too slow for thousands of comparisons, so we tabulate the inner integral once per number of
+    groups.
     """
     unadjusted = t_tail(t, df)
     if groups == 2:
@@ -85,7 +86,7 @@ def _log_range_tail(groups: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def build_scale_quadrature(df: float, *, points: int = 801) -> tuple[np.ndarray, np.ndarray]:
-    """Build quadrature nodes and weights, [points] each, for the ratio s / sigma = sqrt(χ²_f / f)."""
+    """Build quadrature nodes and weights, [points] each, for the ratio of sample sd to true sd, sqrt(χ²_df / df)."""
     if math.isinf(df):
         return np.ones(1), np.ones(1)
     logs = np.linspace(-14 / math.sqrt(df), math.log(1 + 6 / math.sqrt(df)), points)

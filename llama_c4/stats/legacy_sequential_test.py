@@ -1,9 +1,11 @@
-"""The unpaired sequential test of trial histories that were stored without seeds. New ones use `sequential_test`.
+"""Legacy unpaired sequential test, for trials.json files written by older versions. See `sequential_test` for new
+files.
 
-Let g_n be the baseline's mean loss minus the mean of a change's first n runs, and s the sd across seeds. The change
-continues if g_1 > 0.86 s and g_2 > 1.14 s, and is kept if g_4 > a s. All changes share the baseline runs and the
-estimate of s, so their tests are correlated. The threshold `a` accounts for this, and limits the family-wise error rate
-over 100 ineffective changes to 5%.
+A "change" is a variant of the baseline configuration that is under test. Let g_n be the baseline's mean loss minus the
+mean loss of the change's first n runs, and s the standard deviation (sd) across seeds. The change gets a second run if
+g_1 > 0.86 s, gets two more if g_2 > 1.14 s, and is kept if g_4 > a s. All changes share the baseline runs and the
+estimate of s, so their tests are correlated. The threshold `a` accounts for this correlation, and limits the
+family-wise error rate over 100 ineffective changes to 5%.
 
 The integrals below use units in which the true sd is 1; b is the sampling error of the baseline's mean.
 """
@@ -35,17 +37,18 @@ _HERMITE_NODES, _HERMITE_WEIGHTS = np.polynomial.hermite_e.hermegauss(20)
 _LEGENDRE_NODES, _LEGENDRE_WEIGHTS = np.polynomial.legendre.leggauss(16)
 
 Verdict = Literal["keep", "again", "drop"]
+"""JSON values for: accept the change, run more seeds, reject the change."""
 
 
 @dataclass(frozen=True)
 class Judgement:
-    """The verdict on a change after its latest analysis.
+    """The verdict on a change after its latest interim analysis.
 
     Attributes:
         runs: Number of runs analyzed; 0 before the first analysis.
-        gain: The baseline's mean loss minus the mean loss of these runs, in nats per target.
-        needed: The threshold that the gain must exceed.
-        missing: Number of further runs before the next analysis.
+        gain: The baseline's mean loss minus the mean loss of these runs, in nats per token.
+        critical_gain: The threshold that the gain must exceed.
+        missing_runs: Number of additional runs required before the next analysis.
     """
 
     verdict: Verdict
@@ -60,13 +63,13 @@ class LegacyRule:
     """The unpaired test of changes against one baseline. The field names are keys in trials.json.
 
     Attributes:
-        mean: Mean loss of the baseline, in nats per target.
+        mean: Mean loss of the baseline, in nats per token.
         runs: Number of baseline runs.
         noise: Standard deviation across the seeds of a recipe.
         freedom: Degrees of freedom of `noise`.
         factor: The final threshold `a`.
-        most_runs: Maximum runs per change, a multiple of 4. Each run in the module's formulas is then the mean of
-            `most_runs` / 4 runs.
+        most_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands
+            for the mean of `most_runs` / 4 runs.
     """
 
     mean: float
@@ -75,35 +78,35 @@ class LegacyRule:
     freedom: float
     factor: float
     most_runs: int = RUNS_PER_CHANGE
-    confirm: ClassVar[int] = 0
+    confirm: ClassVar[int] = 0  # this rule has no confirmation seeds
 
     @classmethod
     def plan(cls, mean: float, runs: int, noise: Noise, *, most_runs: int, changes: int, risk: float) -> LegacyRule:
-        """Choose the factor that limits the probability of any false positive in `changes` to `risk`."""
+        """Choose the final threshold so that the family-wise error rate over `changes` tests is at most `risk`."""
         factor = find_final_threshold(runs / (most_runs // 4), noise.spread_freedom, changes, risk)
         return cls(mean, runs, noise.spread, noise.spread_freedom, factor, most_runs)
 
     def judge(self, losses: Sequence[float]) -> Judgement:
-        """Judge a change by its losses, in the order of analysis."""
-        quarter, last = self.most_runs // 4, Judgement("again")
-        unit = self.noise / math.sqrt(quarter)
+        """Judge a change by the final losses of its runs, given in the order in which they were analyzed."""
+        runs_per_quarter, judgement = self.most_runs // 4, Judgement("again")
+        standard_error = self.noise / math.sqrt(runs_per_quarter)
         for quarters, threshold in ((1, FIRST_THRESHOLD), (2, SECOND_THRESHOLD), (4, self.factor)):
-            runs = quarter * quarters
+            runs = runs_per_quarter * quarters
             if len(losses) < runs:
-                return Judgement("again", last.runs, last.gain, last.needed, runs - len(losses))
-            gain, needed = self.mean - fmean(losses[:runs]), threshold * unit
-            last = Judgement("keep" if gain > needed else "drop", runs, gain, needed)
-            if last.verdict == "drop":
+                return Judgement("again", judgement.runs, judgement.gain, judgement.needed, runs - len(losses))
+            gain, critical_gain = self.mean - fmean(losses[:runs]), threshold * standard_error
+            judgement = Judgement("keep" if gain > critical_gain else "drop", runs, gain, critical_gain)
+            if judgement.verdict == "drop":
                 break
-        return last
+        return judgement
 
     def risk_spent(self, changes: int) -> float:
-        """Compute the probability of any false positive among this many ineffective changes."""
+        """Compute the probability of any false positive among `changes` ineffective changes."""
         return family_wise_error_rate(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
 
     @property
     def half_power_gain(self) -> float:
-        """The true gain that is detected with 50% power, in nats per target."""
+        """The true gain that is detected with 50% power, in nats per token."""
         quarter = self.most_runs // 4
         return _find_half_power_gain(self.factor, self.runs / quarter, self.freedom) * self.noise / math.sqrt(quarter)
 
@@ -117,7 +120,7 @@ def family_wise_error_rate(factor: float, runs: float, df: float, changes: int =
 
 @cache
 def find_final_threshold(runs: float, df: float, changes: int = MAX_CHANGES, risk: float = RISK) -> float:
-    """Find the smallest `a` for which `family_wise_error_rate` is at most `risk`."""
+    """Find the smallest final threshold `a` for which `family_wise_error_rate` is at most `risk`."""
 
     def risk_margin(log_factor: float) -> float:
         return risk - family_wise_error_rate(math.exp(log_factor), runs, df, changes)

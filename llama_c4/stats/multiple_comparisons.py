@@ -1,4 +1,7 @@
-"""Compare many recipes with the lowest mean: simultaneous intervals, subset selection and selection bias."""
+"""Compare many recipes with the best recipe: simultaneous intervals, subset selection and selection bias.
+
+A recipe is a configuration apart from its seeds. The best recipe has the lowest mean loss.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,13 @@ from llama_c4.stats.t_tests import Difference, compare_means
 
 @dataclass(frozen=True)
 class Contrast:
-    """A difference, adjusted for all pairwise comparisons of `recipes` means (Tukey's method, as in Games-Howell).
+    """A loss difference, adjusted for all pairwise comparisons (Tukey's method, as in Games-Howell).
 
-    The adjustment allows the reference recipe to be chosen after seeing the losses. Two recipes need none.
+    The adjustment allows the reference recipe to be chosen after seeing the losses. With only two recipes, it has no
+    effect.
+
+    Attributes:
+        recipes: Number of recipes that are compared.
     """
 
     difference: Difference
@@ -42,16 +49,17 @@ def order_by_mean(losses: Losses) -> list[str]:
 
 
 def contrast_with_best(losses: Losses, noise: Noise | None, *, paired: bool | None = None) -> dict[str, Contrast]:
-    """Test each finished recipe against the lowest mean, omitting recipes that cannot be tested."""
+    """Test each finished recipe against the best recipe, omitting recipes that cannot be tested."""
     names = order_by_mean(losses)
     diffs = {name: compare_means(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
 def select_best_subset(losses: Losses, noise: Noise) -> list[str]:
-    """Select a subset that contains the truly best recipe with 95% probability (Gupta), lowest mean first.
+    """Select a subset that contains the true best recipe with 95% probability (Gupta), lowest mean first.
 
-    It is narrower than the set of recipes whose `Contrast.interval` includes zero, so do not print both together.
+    The subset can be smaller than the set of recipes whose `Contrast.interval` includes zero. Do not report both,
+    because they would appear to contradict each other.
     """
     excluded = set()
     for name, contrast in contrast_with_best(losses, noise).items():
@@ -78,7 +86,7 @@ def gupta_critical(recipes: int, df: float) -> float:
 
 
 def compute_selection_bias(recipes: int, seeds: int, sd: float) -> float:
-    """Compute the selection bias: how far the lowest mean of equal recipes is below its true value, in nats."""
+    """Compute the selection bias: how far the lowest mean of equally good recipes is below their true loss."""
     from scipy.special import ndtr
 
     z = np.linspace(-9, 9, 3601)

@@ -1,12 +1,13 @@
-"""Estimate the optimum of a positive hyperparameter, such as the learning rate, with a confidence interval.
+"""Estimate the optimum of a positive hyperparameter, such as the learning rate, with a confidence interval (CI).
 
 Near the best tested value, the loss is modelled as y = a + b u + c u² + q u³ with u = ln(x / best x), where x is the
-value after the transform of a `Scale`. Loss curves are asymmetric, with q up to c in published sweeps, so q is fitted
-too, under a prior N(0, c²) that dominates when data are scarce. The CI is the range in which the slope is not
-significantly different from zero.
+hyperparameter after the transform of a `Scale`. Real loss curves are asymmetric (q can be as large as c in published
+sweeps), so q is fitted too, under a prior N(0, c²) that dominates when data are scarce. The CI is the range in which
+the slope is not significantly different from zero.
 
-A cubic only approximates the real curve, and more seeds do not reduce that error. The variance of each mean
-therefore includes a lack-of-fit term (model discrepancy) that grows with its height above the minimum.
+A cubic only approximates the real curve, and more seeds do not reduce that error. The variance of each mean loss
+therefore includes a lack-of-fit term (model discrepancy) that grows with the distance of that loss from the minimum
+loss.
 """
 
 from __future__ import annotations
@@ -24,30 +25,30 @@ from llama_c4.stats.multiple_comparisons import select_best_subset
 from llama_c4.stats.seed_variance import Noise, select_finished_recipes
 from llama_c4.stats.t_tests import TIE
 
-WINDOW = 0.03
-"""Only values whose loss is within this many nats per target of the lowest loss are fitted."""
+FIT_WINDOW = 0.03
+"""Only values whose loss is within this many nats per token of the lowest loss are fitted."""
 MAX_GRID_RATIO = 2.0
 """Largest ratio of neighbouring values for which a fit is reliable."""
 MIN_GRID_RATIO = math.sqrt(2)
 """Smallest ratio of suggested values. Closer values are hard to distinguish."""
 LACK_OF_FIT = 0.3
-"""Standard deviation of the cubic's error at a value, as a fraction of that value's loss above the minimum.
+"""Standard deviation of the cubic's model error, as a fraction of (loss - minimum loss).
 
 Calibrated on the learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715).
 """
 _MIN_SKEW = 0.01
 _GRID_POINTS = 4001
-_ROUNDING = 1.001
+_RATIO_TOLERANCE = 1.001
 
 LossesByValue = Mapping[float, Mapping[Any, float]]
-"""Hyperparameter value → seed → final loss, in nats per target; not finite if the run diverged."""
+"""Hyperparameter value → seed → final loss, in nats per token; not finite if the run diverged."""
 Bounds = tuple[float | None, float | None]
 """A range of values. A bound is None if it is outside the tested range."""
 
 
 @dataclass(frozen=True)
 class Scale:
-    """The axis of a hyperparameter: the curve is a polynomial in ln x(value).
+    """The axis on which a hyperparameter is fitted: the loss curve is a polynomial in ln x(value).
 
     Attributes:
         x: An increasing map from the open interval (`low`, `high`) to positive numbers.
@@ -75,7 +76,7 @@ class Scale:
 
 LOG_SCALE = Scale(float, float)
 TIME_CONSTANT_SCALE = Scale(lambda decay: -1 / math.log(decay), lambda updates: math.exp(-1 / updates), high=1.0)
-"""The axis of a moving average's decay rate, such as beta2: its time constant in updates."""
+"""The axis of a moving average's decay rate, such as beta2: the time constant -1 / ln(decay), in steps."""
 
 
 @dataclass(frozen=True)
@@ -100,7 +101,7 @@ class Curve:
         return float(self.coefficients[2] / math.sqrt(self.covariance[2, 2]))
 
     def loss(self, x: np.ndarray) -> np.ndarray:
-        """Evaluate the fitted loss, in nats per target."""
+        """Evaluate the fitted loss, in nats per token."""
         return np.vander(np.log(x / self.best), len(self.coefficients), increasing=True) @ self.coefficients
 
     def slope(self, x: np.ndarray) -> np.ndarray:
@@ -119,14 +120,14 @@ def fit_polynomial(x: Sequence[float], losses: Sequence[float], errors: Sequence
         skew: Standard deviation of the prior on the cubic coefficient q; 0 fits a quadratic.
     """
     best = x[int(np.argmin(losses))]
-    rows = np.vander(np.log(np.array(x) / best), 4 if skew else 3, increasing=True) / np.array(errors)[:, None]
+    design = np.vander(np.log(np.array(x) / best), 4 if skew else 3, increasing=True) / np.array(errors)[:, None]
     y = np.array(losses) / errors
     if skew:
-        rows, y = np.vstack([rows, [0, 0, 0, 1 / skew]]), np.append(y, 0)
-    inverse = np.linalg.pinv(rows)  # the weights can span too many decades for the normal equations
-    covariance, terms, df = inverse @ inverse.T, inverse @ y, len(y) - rows.shape[1]
-    misfit = math.sqrt(float(((y - rows @ terms) ** 2).sum()) / df) if df else None
-    return Curve(best, terms, covariance * max(1.0, misfit or 1.0) ** 2, misfit)
+        design, y = np.vstack([design, [0, 0, 0, 1 / skew]]), np.append(y, 0)
+    inverse = np.linalg.pinv(design)  # the weights can span too many decades for the normal equations
+    covariance, coefficients, df = inverse @ inverse.T, inverse @ y, len(y) - design.shape[1]
+    misfit = math.sqrt(float(((y - design @ coefficients) ** 2).sum()) / df) if df else None
+    return Curve(best, coefficients, covariance * max(1.0, misfit or 1.0) ** 2, misfit)
 
 
 @dataclass(frozen=True)
@@ -135,7 +136,7 @@ class FittedMinimum:
 
     Attributes:
         interval: 95% CI of the optimum.
-        plateau: Range in which the fitted loss is within `tie` of the minimum.
+        plateau: Range in which the fitted loss is within the equivalence margin of the minimum.
     """
 
     curve: Curve
@@ -150,11 +151,13 @@ class OptimumFit:
 
     Attributes:
         best: The tested value with the lowest mean loss.
-        interval: 95% CI of the optimum. Without a fit, it spans the neighbours of all values that may be the best.
+        interval: 95% CI of the optimum. Without a fit, it covers all tested values that are not significantly worse
+            than the best, and extends to the next tested value on each side.
         minimum: The fitted minimum; None if the values are too few or too far apart, or their losses too similar.
         diverged: Value → (diverged runs, total runs), for values with a diverged run.
-        values_outside: Values to test next outside the tested range, on each side where the CI is open. If both sides
-            are open and there is no fit, only on a side where the best value is at the edge.
+        values_outside: Values to test next outside the tested range, on each side where the CI is unbounded. If the CI
+            is unbounded on both sides and no curve was fitted, the grid is extended only past an end that holds the
+            best value.
         values_between: Values to test next if the optimum is bracketed but no curve could be fitted.
     """
 
@@ -173,8 +176,8 @@ def fit_optimum(
 
     Args:
         losses_by_value: Losses of runs in which all other settings are equal.
-        noise: The study's variance estimate. Without it no curve is fitted, and the lowest mean is taken as the best.
-        tie: Equivalence margin, in nats per target.
+        noise: Variance across seeds. If None, no curve is fitted and the value with the lowest mean is taken as best.
+        tie: Equivalence margin, in nats per token.
 
     Returns:
         None if every value has a diverged run.
@@ -192,7 +195,7 @@ def fit_optimum(
     interval = _get_or_none(values, min(contenders) - 1), _get_or_none(values, max(contenders) + 1)
     minimum = None if noise is None else _fit_minimum(losses_by_value, means, best, noise, tie, scale)
     if minimum:
-        # The fitted slope is imprecise at the window's edges, where a significantly worse value is a tighter bound.
+        # The fitted slope is imprecise at the window's edges. A significantly worse value can give a tighter bound.
         interval = _intersect_intervals(minimum, interval)
         minimum = replace(minimum, interval=interval)
     diverged = {
@@ -214,7 +217,7 @@ def fit_optimum(
 
 
 def _intersect_intervals(minimum: FittedMinimum, bracket: Bounds) -> Bounds:
-    """Intersect the CI of a fit with a bracket, on each side where that keeps the optimum inside."""
+    """Intersect a fit's CI with a bracket of tested values, ignoring any bound that would exclude the optimum."""
     lows = [end for end in (minimum.interval[0], bracket[0]) if end is not None and end < minimum.optimum]
     highs = [end for end in (minimum.interval[1], bracket[1]) if end is not None and end > minimum.optimum]
     return max(lows, default=None), min(highs, default=None)
@@ -229,15 +232,15 @@ def _fit_minimum(
 ) -> FittedMinimum | None:
     """Fit a cubic to the values near the best value; return None if they do not determine a minimum."""
     first = last = best
-    while means.get(first - 1, math.inf) <= means[best] + WINDOW:
+    while means.get(first - 1, math.inf) <= means[best] + FIT_WINDOW:
         first -= 1
-    while means.get(last + 1, math.inf) <= means[best] + WINDOW:
+    while means.get(last + 1, math.inf) <= means[best] + FIT_WINDOW:
         last += 1
     values = sorted(losses_by_value)
     window = values[first : last + 1]
     x = [scale.x(value) for value in window]
-    ratios = [b / a for a, b in pairwise(x) if b / a > _ROUNDING]  # near-duplicates do not constrain a curve
-    if len(ratios) < 2 or max(ratios) > MAX_GRID_RATIO * _ROUNDING:
+    ratios = [b / a for a, b in pairwise(x) if b / a > _RATIO_TOLERANCE]  # near-duplicates do not constrain a curve
+    if len(ratios) < 2 or max(ratios) > MAX_GRID_RATIO * _RATIO_TOLERANCE:
         return None
     is_paired = noise.has_seed_effect and all(
         losses_by_value[value].keys() == losses_by_value[window[0]].keys() for value in window
@@ -300,4 +303,4 @@ def _extend_grid(x: Sequence[float], sides: tuple[bool, bool]) -> tuple[float, .
 
 def _refine_grid(x: Sequence[float]) -> tuple[float, ...]:
     """Suggest the geometric midpoints of neighbouring values that are far enough apart."""
-    return tuple(math.sqrt(a * b) for a, b in pairwise(x) if b / a > MIN_GRID_RATIO * _ROUNDING)
+    return tuple(math.sqrt(a * b) for a, b in pairwise(x) if b / a > MIN_GRID_RATIO * _RATIO_TOLERANCE)

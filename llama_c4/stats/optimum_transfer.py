@@ -12,7 +12,7 @@ import numpy as np
 from llama_c4.stats.optimum_fit import FittedMinimum
 
 POWER_LAW_SD = 0.15
-"""Assumed sd of the true ln x* around the line. Two or three sizes are too few to estimate this lack of fit."""
+"""Assumed standard deviation of the true ln x* around the line. Two or three model sizes are too few to estimate it."""
 _Z_95 = NormalDist().inv_cdf(0.975)
 
 
@@ -24,8 +24,8 @@ class Transfer:
         sizes: Parameter counts N, ascending.
         slope: The exponent b.
         interval: 95% CI of b.
-        cost: Loss increase from using the smallest model's optimum for the largest model, in nats per target.
-        most: Upper bound of the 95% CI of `cost`.
+        cost: Loss increase from using the smallest model's optimum for the largest model, in nats per token.
+        most: Upper bound of the 95% CI of `cost`, in nats per token.
     """
 
     sizes: tuple[int, ...]

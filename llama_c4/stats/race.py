@@ -1,15 +1,15 @@
-"""Race recipes: add seeds to recipes that may be among the best, and eliminate those that are clearly worse.
+"""Race recipes: give more seeds to recipes that may be among the best, and eliminate recipes that are clearly worse.
 
-This is the sequential selection procedure of Kim and Nelson (2001), with the variance pooled over all recipes.
-Each of k recipes has losses for the same n seeds, and the goal is to select the best m. Recipe l beats recipe i if
-mean_i - mean_l > W(n), and i is eliminated once m recipes beat it:
+A recipe is a configuration apart from its seeds. This is the sequential selection procedure of Kim and Nelson (2001),
+with the variance pooled over all recipes. Each of k recipes has losses for the same n seeds, and the goal is to select
+the best m. Recipe l beats recipe i if mean_i - mean_l > W(n), and i is eliminated once m recipes beat it:
 
     h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)         f: degrees of freedom of the pooled sd sigma
     W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)           s2: variance of the difference between a run of i and a run of
                                                          l at the first analysis, and at least 2 sigma²
 
-If the true best m recipes are better than the rest by `tie`, each survives with probability at least 1 - risk. That
-bound covers elimination only; `race_risk` adds the final cut to a fixed number of recipes.
+If the true best m recipes are better than the rest by the margin `tie`, each survives with probability at least 1 -
+risk. That bound covers only elimination. `race_risk` also accounts for the final cut to a fixed number of recipes.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class Elimination:
 
     Attributes:
         by: The recipes that beat it, best first.
-        behind: Its loss difference from the last of those recipes, in nats per target.
-        needed: The elimination margin W(n) of that pair.
+        behind: Its mean loss minus the mean loss of the worst recipe in `by`, in nats per token.
+        needed: The elimination margin W(n) that `behind` exceeded.
     """
 
     by: tuple[str, ...]
@@ -48,7 +48,9 @@ class Race:
 
     Attributes:
         top: m, the number of recipes to select.
-        tie: Indifference zone: smaller differences need not be resolved. In nats per target.
+        tie: Indifference zone: smaller differences need not be resolved. In nats per token.
+        risk: Allowed probability of eliminating a true best recipe.
+        noise: Variance across seeds.
         initial_losses: The losses at the first analysis, all finite.
     """
 
@@ -63,8 +65,9 @@ class Race:
         """Start a race of recipes that share at least two seeds.
 
         Args:
-            noise: A variance estimate from another study. By default the variance is pooled over all recipes or, if
-                their variances differ, over the recipes near the best.
+            first: The losses at the first analysis.
+            noise: A variance estimate from other runs. By default, the variance is pooled over all recipes. If their
+                variances differ significantly, it is pooled only over the recipes near the best.
         """
         estimate = noise or estimate_pooled_noise(first, near=math.inf)
         if noise is None and _fails_levene(first):
@@ -88,27 +91,30 @@ class Race:
         """
         means = {name: math.fsum(runs.values()) / len(runs) for name, runs in losses.items()}
         names = sorted(losses, key=means.__getitem__)
-        ordered = np.array([means[name] for name in names])
+        sorted_means = np.array([means[name] for name in names])
         initial = np.array(
             [[self.initial_losses[name][seed] for seed in self.initial_losses[names[0]]] for name in names]
         )
         pair_variance = np.var(initial[:, None] - initial, axis=2, ddof=1)
-        gaps = ordered[:, None] - ordered
+        gaps = sorted_means[:, None] - sorted_means
         variance = np.maximum(2 * self.noise.sigma**2, pair_variance)
         margins = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
         eliminated = {}
         for index, name in enumerate(names):
             better = np.flatnonzero(gaps[index] > margins[index])
             if len(better) >= self.top:
-                last = index, better[-1]
+                deciding_pair = index, better[-1]
                 eliminated[name] = Elimination(
-                    tuple(names[other] for other in better), float(gaps[last]), float(margins[last])
+                    tuple(names[other] for other in better), float(gaps[deciding_pair]), float(margins[deciding_pair])
                 )
         return eliminated
 
 
 def _fails_levene(losses: Losses) -> bool:
-    """Apply Levene's test at the 1% level. Another test would change the decisions of submitted campaigns."""
+    """Check whether the recipes' variances differ, by Levene's test at the 1% level.
+
+    Do not switch to another test: that would change the decisions of campaigns that are already submitted.
+    """
     from scipy.stats import levene
 
     residuals = [np.array(list(runs.values())) - fmean(runs.values()) for runs in losses.values()]

@@ -1,7 +1,8 @@
-"""Estimate the variance of the final loss across seeds, sharing information between the recipes of a study.
+"""Estimate the variance of the final loss across seeds, sharing information between recipes.
 
-The model is loss_ij = recipe_i + seed_j + residual_ij, in nats per token. `moderated` gives each
-recipe a separate variance, shrunk towards a robust prior; `pooled` assumes that all variances are equal.
+A recipe is a configuration apart from its seeds, and "noise" in this package means variance across seeds. The model is
+loss_ij = recipe_i + seed_j + residual_ij, in nats per token. `estimate_moderated_noise` gives each recipe a separate
+variance, shrunk towards a robust prior. `estimate_pooled_noise` assumes that all variances are equal.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ Losses = Mapping[str, Mapping[Any, float]]
 """Recipe → seed → final loss, nats per token; not finite if the run diverged."""
 
 NEAR = 0.05
-"""Recipes within this many nats of the best are preferred for variance estimates: unstable recipes vary more."""
+"""Variance estimates prefer recipes within this many nats of the best, because unstable recipes vary more."""
 PRIOR_DF = 4
 """Weight of the prior in a moderated variance, in degrees of freedom."""
 MIN_REFERENCE_DF = 8
-"""Recipes beyond `NEAR` contribute to the prior until it has this many degrees of freedom."""
+"""Recipes beyond `NEAR` are added to the prior until it has this many degrees of freedom."""
 PRETEST_LEVEL = 0.01
 """Significance level of the tests for a seed effect and for unequal variances."""
 
@@ -43,7 +44,7 @@ class Noise:
     Attributes:
         sigma: Residual standard deviation (sd) after removing the recipe and seed effects.
         freedom: Degrees of freedom of `sigma`.
-        spread: Sd across the seeds of one recipe: pooled, or the prior if `is_moderated`.
+        spread: The sd across the seeds of one recipe: the prior sd if `is_moderated`, otherwise the pooled sd.
         spread_freedom: Degrees of freedom of `spread`.
         seed_ratio: F statistic of the seed effect; NaN if the recipes share too few seeds.
         share: Fraction of the variance that the seed explains (intraclass correlation).
@@ -81,7 +82,7 @@ class Noise:
 
     @property
     def independent_sd(self) -> float:
-        """The sd of the part of a loss that other runs with the same seed do not share."""
+        """The sd of the component of a loss that is independent of other runs with the same seed."""
         return self.sigma if self.has_seed_effect else self.spread
 
     def variance(self, losses: Collection[float]) -> Variance:
@@ -106,22 +107,24 @@ def sample_variance(values: Collection[float]) -> Variance:
 
 
 def moderate(sample: Variance, prior: Variance) -> Variance:
-    """Raise a sample variance s² with f degrees of freedom towards a prior v0.
+    """Shrink a sample variance s² with f degrees of freedom (df) towards a prior v0, but only upwards.
 
-    v = max(s², (4 v0 + f s²) / (4 + f)), with min(4 + f, the prior's) degrees of freedom and at least f. Unlike the
-    usual empirical Bayes estimate it never shrinks downwards, because an unstable recipe really is noisier.
+    v = max(s², (4 v0 + f s²) / (4 + f)), with df = max(f, min(4 + f, df of v0)). Unlike the usual empirical Bayes
+    estimate, v is never below s², because an unstable recipe really is noisier.
     """
     shrunk = (PRIOR_DF * prior.value + sample.df * sample.value) / (PRIOR_DF + sample.df)
     return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
 
 
 def estimate_moderated_noise(losses: Losses) -> Noise | None:
-    """Estimate the prior of the per-recipe variances that `Noise.variance` returns. Call it once per model size.
+    """Estimate the prior for the per-recipe variances of `Noise.variance`. Call this once per model size.
 
-    The reference recipes are the replicated recipes within `NEAR` of the best of them, then the next best until they
-    have `MIN_REFERENCE_DF` degrees of freedom, skipping any that are significantly noisier. The prior is the median of
-    s² / median(χ²_f / f), weighted by f, so that one unstable recipe cannot inflate it. One or two reference recipes
-    are pooled instead.
+    The prior is estimated from reference recipes. Among the recipes with several seeds, these are all recipes within
+    `NEAR` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of freedom, the next-best
+    recipe is added, unless it is significantly noisier.
+
+    The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable recipe
+    cannot inflate it. With only one or two reference recipes, the prior is their pooled variance.
 
     Returns:
         None if no finished recipe has two different losses.
@@ -161,7 +164,7 @@ def estimate_pooled_noise(losses: Losses, *, near: float = NEAR) -> Noise | None
 
 
 def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR) -> Noise | None:
-    """Pool the variance like `pooled`, from the (mean, sd, number of seeds) of each recipe."""
+    """Pool the variance like `estimate_pooled_noise`, from the (mean, sd, number of seeds) of each recipe."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:
         return None

@@ -1,15 +1,20 @@
 """Sequential tests of up to 100 changes against a baseline, with a family-wise error rate of 5%.
 
-Each change gets two one-sided tests of its gain (baseline loss minus its loss), which split the error rate equally:
+A "change" is a variant of the baseline configuration, trained on several seeds. Its "gain" is the baseline's loss minus
+the variant's loss. Each change gets two one-sided tests of its gain, which split the error rate equally:
 
 * A paired t-test on the seeds shared with the baseline, Bonferroni-corrected. It is the stronger test if a seed shifts
-  both recipes alike. That correlation depends on the change, so its variance is never borrowed from other changes.
-* An unpaired test on all runs. Four runs cannot estimate a variance well, so without confirmation this is Dunnett's
-  many-to-one test, which assumes that the change has the baseline's variance. With confirmation it is Welch's t-test,
-  Bonferroni-corrected, and the gain must also be significant on the confirmation seeds by themselves.
+  the losses of the baseline and the change alike. That correlation depends on the change, so the variance of the
+  paired differences is never borrowed from other changes.
+* An unpaired test on all runs. By default a change has only four runs, too few to estimate its variance, so this is
+  Dunnett's many-to-one test, which assumes that the change has the baseline's variance. If the user asks for extra
+  confirmation seeds, it is a Bonferroni-corrected Welch's t-test instead.
 
-A change is accepted only when it has all its runs. Interim analyses can only drop it, and the critical values do not
-rely on them (non-binding futility stopping), so the error rate holds however many runs finish between two analyses.
+With confirmation seeds, the gain must also be significant in a separate test on only those seeds.
+
+A change can be accepted only after all its runs have finished. Interim analyses can only drop it, and the critical
+values do not rely on them (non-binding futility stopping), so the error rate holds however many runs finish between two
+analyses.
 """
 
 from __future__ import annotations
@@ -27,9 +32,12 @@ from llama_c4.stats.legacy_sequential_test import LegacyRule, Verdict
 
 CONFIRMATION_ALPHA = 0.01
 EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
-"""A change continues while a p-value is below these levels: the first up to half of `most_runs`, then the second."""
-NEGLIGIBLE = 0.01
-"""Smallest gain that counts, in standard deviations across seeds. Pairing can detect even a change in rounding."""
+"""A change continues only if an interim p-value is below: EARLY for up to half of `most_runs` runs, LATE afterwards."""
+MIN_GAIN_IN_SDS = 0.01
+"""Smallest gain that a paired test accepts, in standard deviations across seeds.
+
+Without this floor, a paired test could accept floating-point rounding differences as gains.
+"""
 
 
 @dataclass(frozen=True)
@@ -37,7 +45,7 @@ class GainTest:
     """A one-sided t-test of the hypothesis that a change does not lower the loss.
 
     Attributes:
-        runs: Number of runs of the change that it uses.
+        runs: Number of the change's runs that the test uses.
         gain: Baseline loss minus the loss of the change, in nats per token.
         error: Standard error of the gain.
         alpha: Significance level.
@@ -82,7 +90,7 @@ class Decision:
 
     Attributes:
         runs: Number of runs analyzed; 0 before the first analysis.
-        missing: Number of further runs before the next analysis.
+        missing_runs: Number of additional runs required before the next analysis.
         test: The deciding test on these runs.
         confirmation: The deciding test on the confirmation seeds, once all have finished.
     """
@@ -100,9 +108,9 @@ class SequentialRule:
 
     Attributes:
         baseline: Seed → final loss, in nats per token.
-        noise: Standard deviation of the baseline across seeds.
+        noise: Standard deviation of the baseline's loss across seeds.
         freedom: Degrees of freedom of `noise`.
-        most_runs: Runs of a change before confirmation, a multiple of 4.
+        most_runs: Maximum runs per change, not counting confirmation seeds; a multiple of 4.
         confirm: Number of confirmation seeds; 0 for none.
         paired_alpha: Significance level of the final paired test.
         unpaired_alpha: Significance level of the final unpaired test.
@@ -128,12 +136,12 @@ class SequentialRule:
         changes: int,
         risk: float,
     ) -> SequentialRule:
-        """Choose significance levels that limit the probability of any false positive in `changes` to `risk`."""
-        paired = unpaired = risk / 2 / changes
+        """Choose significance levels so that the family-wise error rate over `changes` tests is at most `risk`."""
+        paired_alpha = unpaired_alpha = risk / 2 / changes
         if not confirm:
             correlation = most_runs / (most_runs + len(baseline))
-            unpaired = dunnett_alpha(risk / 2, changes, correlation, freedom)
-        return cls(dict(baseline), noise, freedom, most_runs, confirm, paired, unpaired)
+            unpaired_alpha = dunnett_alpha(risk / 2, changes, correlation, freedom)
+        return cls(dict(baseline), noise, freedom, most_runs, confirm, paired_alpha, unpaired_alpha)
 
     @property
     def mean(self) -> float:
@@ -156,7 +164,7 @@ class SequentialRule:
         return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(baseline_mean_variance + change_mean_variance)
 
     def risk_spent(self, changes: int) -> float:
-        """Bound the probability of any false positive among this many ineffective changes."""
+        """Bound the probability of any false positive among `changes` ineffective changes."""
         if self.confirm:
             return changes * (self.paired_alpha + self.unpaired_alpha)
         correlation = self.most_runs / (self.most_runs + self.runs)
@@ -197,18 +205,18 @@ class SequentialRule:
         if len(gains) < 2:
             return None
         # Identical differences are known only to the float32 precision of a loss.
-        error = max(math.sqrt(_variance(gains) / len(gains)), 2.0**-23)
+        error = max(math.sqrt(_sample_variance(gains) / len(gains)), 2.0**-23)
         return GainTest(
-            "paired t-test", len(gains), fmean(gains), error, len(gains) - 1, alpha, NEGLIGIBLE * self.noise
+            "paired t-test", len(gains), fmean(gains), error, len(gains) - 1, alpha, MIN_GAIN_IN_SDS * self.noise
         )
 
     def _single_pair_test(self, losses: Mapping[str, float]) -> GainTest | None:
-        """Let a change continue if its first run beats the paired baseline run. One pair gives no paired variance."""
+        """Test a change's first run against the baseline run with the same seed. Any non-negligible gain passes."""
         gains = self._paired_gains(losses)
         if not gains or len(losses) > 1:
             return None
         error = math.sqrt(2) * self.noise
-        return GainTest("t-test of one pair", 1, gains[0], error, self.freedom, 0.5, NEGLIGIBLE * self.noise)
+        return GainTest("t-test of one pair", 1, gains[0], error, self.freedom, 0.5, MIN_GAIN_IN_SDS * self.noise)
 
     def _pooled_test(self, losses: Mapping[str, float], alpha: float, name: str) -> GainTest:
         error = self.noise * math.sqrt(1 / len(losses) + 1 / self.runs)
@@ -216,7 +224,7 @@ class SequentialRule:
 
     def _welch_test(self, losses: Mapping[str, float], alpha: float) -> GainTest:
         runs = len(losses)
-        change_mean_variance = _variance(losses.values()) / runs
+        change_mean_variance = _sample_variance(losses.values()) / runs
         error, df = (
             math.sqrt(self.noise**2 / self.runs + change_mean_variance),
             self._welch_df(change_mean_variance, runs),
@@ -231,7 +239,7 @@ class SequentialRule:
 
 
 def decide_unpaired(rule: LegacyRule, losses: Sequence[float]) -> Decision:
-    """Apply the unpaired rule of a stored history, and express its threshold as the equivalent t-test."""
+    """Apply the legacy unpaired rule from an older trials.json, and express its threshold as an equivalent t-test."""
     judgement, test = rule.judge(losses), None
     if judgement.runs:
         error = rule.noise * math.sqrt(1 / judgement.runs + 1 / rule.runs)
@@ -258,7 +266,7 @@ def dunnett_risk(alpha: float, changes: int, correlation: float, df: float) -> f
 
 @cache
 def dunnett_alpha(risk: float, changes: int, correlation: float, df: float) -> float:
-    """Find the level of the single tests at which `dunnett_risk` equals `risk`."""
+    """Find the per-test significance level at which `dunnett_risk` equals `risk`."""
     from scipy.optimize import brentq
 
     def excess(alpha: float) -> float:
@@ -268,11 +276,11 @@ def dunnett_alpha(risk: float, changes: int, correlation: float, df: float) -> f
 
 
 def _select_stronger_test(paired: GainTest | None, unpaired: GainTest) -> GainTest:
-    """Return a test that passed, if any; among equals, the test that detects smaller gains."""
+    """Return the test that passed. If both or neither passed, return the test with the smaller critical gain."""
     return min(filter(None, (paired, unpaired)), key=lambda test: (not test.passed, test.needed))
 
 
-def _variance(values: Collection[float]) -> float:
+def _sample_variance(values: Collection[float]) -> float:
     mean = fmean(values)
     return math.fsum((value - mean) ** 2 for value in values) / (len(values) - 1)
 

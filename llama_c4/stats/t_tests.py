@@ -1,6 +1,7 @@
-"""Test the difference between the mean losses of two recipes, in nats per token.
+"""Test the difference between the mean losses of two recipes (configurations apart from their seeds), in nats per
+token.
 
-Every test is a t-test, on per-seed differences or on the means of all runs. `difference` chooses between them.
+Every test is a t-test, either paired by seed or unpaired. `compare_means` chooses between them.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from llama_c4.stats.distributions import f_tail, minimum_detectable_effect, t_qu
 from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, Noise, Variance, moderate, sample_variance
 
 TIE = 0.005
-"""Default equivalence margin, in nats per token."""
+"""Default equivalence margin (`--tie`), in nats per token: smaller loss differences are considered negligible."""
 MIN_PARTIAL_PAIRS = 3
-"""Fewest shared seeds for which a paired test may leave out unmatched runs."""
+"""Minimum number of shared seeds for a paired test that leaves out unmatched runs."""
 Verdict = Literal["shown", "equal", "undecided"]
 """JSON values for significant, equivalent and inconclusive."""
 Runs = Mapping[Any, float]
@@ -66,7 +67,7 @@ class Difference:
         return t_tail(self.t, self.freedom)
 
     def verdict(self, tie: float = TIE) -> Verdict:
-        """Return `shown` if the 95% CI excludes zero, otherwise `equal` if the 90% CI is within ±tie (TOST)."""
+        """Return `shown` if the 95% CI excludes 0, `equal` if the 90% CI is within ±tie (TOST), else `undecided`."""
         if abs(self.mean) > self.half_width():
             return "shown"
         return "equal" if abs(self.mean) + self.half_width(0.9) <= tie else "undecided"
@@ -77,7 +78,7 @@ class Difference:
         return minimum_detectable_effect(self.freedom) * self.error
 
     def required_seeds(self, effect: float) -> int:
-        """Compute the total number of seeds per recipe that detects a true difference with 80% power."""
+        """Compute the total seeds per recipe needed to detect a true difference of `effect` with 80% power."""
         ratio = self.deviation / effect
 
         def degrees_of_freedom(seeds: int) -> float:
@@ -92,13 +93,14 @@ class Difference:
 
 
 def compare_means(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool | None = None) -> Difference | None:
-    """Test B minus A.
+    """Test the mean loss of B minus the mean loss of A.
 
-    Two recipes with the same seeds, outside a larger study, get the paired t-test. Otherwise the test is unpaired and
-    uses every run, unless the seed effect is clear and pairing gives the narrower interval.
+    If both recipes have the same seeds and no variance is borrowed from a larger study, this is the paired t-test.
+    Otherwise the test is unpaired and uses every run, unless runs with the same seed are clearly correlated and pairing
+    gives the narrower interval.
 
     Args:
-        noise: The study's variance estimate; None uses only these runs.
+        noise: A variance estimate from the whole study or from the user; None uses only these runs.
         are_pairs: Force the paired test on the shared seeds (True) or the unpaired test (False).
 
     Returns:
@@ -124,7 +126,7 @@ def compare_means(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bo
 
 
 def drop_identical_runs(runs: Runs, noise: Noise | None) -> Runs:
-    """Count a loss that is identical for all seeds once, unless the sd is given: copies are not replicates."""
+    """If all seeds have the same loss and no sd is given, keep only one run: copies are not replicates."""
     if len(set(runs.values())) > 1 or (noise is not None and not noise.is_moderated):
         return runs
     return dict([next(iter(runs.items()))])
@@ -137,28 +139,28 @@ def rounding_step(losses: Iterable[float]) -> float:
 
 
 def _paired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
-    gaps = [b[seed] - a[seed] for seed in a if seed in b]
-    is_given = noise is not None and not noise.is_moderated
-    if len(gaps) < (1 if is_given else 2):
+    differences = [b[seed] - a[seed] for seed in a if seed in b]
+    is_sd_given = noise is not None and not noise.is_moderated
+    if len(differences) < (1 if is_sd_given else 2):
         return None
-    sample = sample_variance(gaps)
-    if any(gaps):
+    sample = sample_variance(differences)
+    if any(differences):
         # Rounded losses can differ by exactly the same amount for every seed. Each has an error of variance step² / 12.
         sample = Variance(max(sample.value, rounding_step([*a.values(), *b.values()]) ** 2 / 6), sample.df)
     estimate, test = sample, "paired t-test"
     if noise is not None:
         prior = Variance(2 * noise.sigma**2, noise.freedom)
-        if is_given and prior.value:
+        if is_sd_given and prior.value:
             estimate, test = prior, _name_common_sd_test(prior)
-        # Near-identical recipes give a tiny prior, which must not lend degrees of freedom to a much noisier pair.
+        # Near-identical recipes give a tiny prior. Use the prior only if this pair is not significantly noisier.
         elif prior.value and f_tail(sample.value / prior.value, sample.df, prior.df) >= PRETEST_LEVEL:
-            # Similar recipes repeat each other's residuals, so the ANOVA overstates its degrees of freedom.
+            # Similar recipes have correlated residuals, so the ANOVA overstates the prior's degrees of freedom.
             prior = Variance(prior.value, min(prior.df, 2 * sample.df))
             estimate, test = moderate(sample, prior), "moderated paired t-test"
     if not estimate.df:
         return None
-    sd, pairs = math.sqrt(estimate.value), len(gaps)
-    return Difference(fmean(gaps), sd / math.sqrt(pairs), estimate.df, pairs, sd, estimate is not sample, test)
+    sd, pairs = math.sqrt(estimate.value), len(differences)
+    return Difference(fmean(differences), sd / math.sqrt(pairs), estimate.df, pairs, sd, estimate is not sample, test)
 
 
 def _unpaired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
@@ -176,12 +178,12 @@ def _unpaired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
         small_var, test = moderate(small_var, large_var), "moderated Welch t-test"
     else:
         test = "Welch's t-test"
-    small_part, large_part = small_var.value / len(small), large_var.value / len(large)
-    if not (total := small_part + large_part):
+    small_mean_var, large_mean_var = small_var.value / len(small), large_var.value / len(large)
+    if not (total := small_mean_var + large_mean_var):
         return None
     df = large_var.df
     if "Welch" in test:
-        df = min(max_df, total**2 / (small_part**2 / small_var.df + large_part**2 / large_var.df))
+        df = min(max_df, total**2 / (small_mean_var**2 / small_var.df + large_mean_var**2 / large_var.df))
     mean, sd = fmean(b.values()) - fmean(a.values()), math.sqrt(small_var.value + large_var.value)
     return Difference(mean, math.sqrt(total), df, 0, sd, test != "Welch's t-test", test)
 

@@ -18,9 +18,9 @@ class VarianceComponent:
     """One component of the variance of a run's loss.
 
     Attributes:
-        deviation: Standard deviation of this component, in nats per target.
-        part: Its fraction of the total variance.
-        interval: 95% CI of that fraction.
+        sd: Standard deviation of this component, in nats per token.
+        fraction: This component's fraction of the total variance.
+        interval: 95% CI of `fraction`.
     """
 
     deviation: float
@@ -54,11 +54,11 @@ def estimate_variance_components(losses: np.ndarray) -> tuple[VarianceComponent,
     samples = _solve_variances(squares / np.random.default_rng(0).chisquare(df, (_NUM_SAMPLES, 3)), rows, columns)
     bounds = np.quantile(samples / samples.sum(axis=1, keepdims=True), (0.025, 0.975), axis=0)
     fractions = estimates / estimates.sum() if estimates.sum() else estimates
-    first, second, third = (
+    row_component, column_component, interaction = (
         VarianceComponent(float(variance**0.5), float(fraction), (float(low), float(high)))
         for variance, fraction, (low, high) in zip(estimates, fractions, bounds.T, strict=True)
     )
-    return first, second, third
+    return row_component, column_component, interaction
 
 
 def _solve_variances(mean_squares: np.ndarray, rows: int, columns: int) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Compute the results of `llama-c4 compare` and their JSON form."""
+"""Compute the results of `llama-c4 compare`, which tests recipes (configurations apart from their seeds)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class Comparison:
 
     Attributes:
         ranking: Ranking of the recipes that have no failed runs.
-        finite: Finite final losses of all recipes.
-        noise: Variance estimate used in the tests; None if two recipes are tested on their runs only.
+        finite: Final losses of all recipes, without the failed runs.
+        noise: Variance estimate used in the tests; None if each test uses only the runs of its two recipes.
         reference: The first recipe if there are two, otherwise the best recipe.
         contrasts: Recipe → test of its finished runs against the reference, if a test is possible.
         tie: Equivalence margin, in nats per token.
@@ -51,7 +51,7 @@ class Comparison:
         return name in self.ranking.losses and self.reference in self.ranking.losses
 
     def verdict(self, name: str) -> Verdict:
-        """Classify a recipe's contrast. Among several recipes, equivalence also uses the simultaneous interval."""
+        """Classify a recipe's difference from the reference. With three or more recipes, use the simultaneous CI."""
         contrast = self.contrasts[name]
         if contrast.recipes == 2:
             return contrast.difference.verdict(self.tie)
@@ -124,7 +124,7 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
             interval = None if entry.behind_low is None else [entry.behind_low, entry.behind_high]
             row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
         if name in comparison.contrasts:
-            # A separate key keeps scripts that read `difference` from accepting a recipe that diverges.
+            # Use a separate key if runs failed, so that a script reading `difference` cannot pick a diverging recipe.
             key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
             (result if len(study.losses) == 2 else row)[key] = _contrast_to_json(comparison, name)
         result["recipes"].append(row)

@@ -26,6 +26,7 @@ from llama_c4.studies.method_descriptions import (
 from llama_c4.studies.table_formats import Cell, Number, Table, render_table
 
 Facts = Iterator[tuple[str, str]]
+"""(label, text) rows of the report."""
 _RESULTS = {"shown": "significant", "equal": "equivalent", "undecided": "inconclusive"}
 _NO_VARIANCE = (
     "no test: the variance across seeds is unknown. Add seeds, such as runtime.seed=43,44, or pass a known sd with "
@@ -149,8 +150,8 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
         f"{ranking.selection_bias:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
     )
     result = "all others are significantly worse"
-    if rivals := ranking.contenders:
-        result = f"not significantly worse: {format_count(len(rivals), 'other recipe')}"
+    if contenders := ranking.contenders:
+        result = f"not significantly worse: {format_count(len(contenders), 'other recipe')}"
     scope = "" if len(ranking.entries) == len(study.losses) else " of the recipes without failed runs"
     yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
     yield from _advise(comparison, ranking.entries[1].recipe)

@@ -13,13 +13,13 @@ from llama_c4.stats.seed_variance import NEAR, PRETEST_LEVEL, Losses, Noise, Var
 from llama_c4.stats.t_tests import rounding_step
 
 MAX_WARNINGS = 3
-"""Maximum number of warnings of each kind. Further warnings are only counted."""
+"""Maximum number of warnings of each kind. Any others are summarized as a count."""
 
 
 def drop_failed_runs(losses: Losses) -> dict[str, dict[Any, float]]:
-    """Drop failed runs, and recipes that have no other runs."""
-    kept = {name: {seed: x for seed, x in runs.items() if math.isfinite(x)} for name, runs in losses.items()}
-    return {name: runs for name, runs in kept.items() if runs}
+    """Drop failed runs, then drop recipes that have no runs left."""
+    finite = {name: {seed: x for seed, x in runs.items() if math.isfinite(x)} for name, runs in losses.items()}
+    return {name: runs for name, runs in finite.items() if runs}
 
 
 def format_seed(seed: Any) -> str:
@@ -28,11 +28,11 @@ def format_seed(seed: Any) -> str:
 
 
 def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
-    """Map recipes to the seed of an outlying run, lowest mean first.
+    """Map each recipe that has an outlying run to the seed of that run, lowest mean first.
 
-    The run furthest from each recipe's median is tested by its externally studentized residual, at `PRETEST_LEVEL`
-    with a Bonferroni correction for all runs. The test uses the variance of the recipe's other runs or the study's
-    variance, whichever is larger.
+    The run furthest from each recipe's median is tested by its externally studentized residual, at `PRETEST_LEVEL` with
+    a Bonferroni correction for all runs. The test uses the variance of the recipe's other runs or the study's variance,
+    whichever is larger.
     """
     losses = {name: runs for name, runs in drop_failed_runs(losses).items() if len(set(runs.values())) > 1}
     samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
@@ -50,9 +50,10 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
         squares = total_squares - samples[name].value * samples[name].df + other_variance.value * other_variance.df
         study_variance = Variance(squares / (total_df - 1), total_df - 1)
         if center > cutoff:
-            study_variance = other_variance  # far from the best, a much larger variance is normal
+            study_variance = other_variance  # recipes far from the best often vary much more
         elif noise is not None and noise.recipes > 2:
-            # Unstable recipes would mask the outlier in a pooled variance. The median is about half as efficient.
+            # Unstable recipes would inflate a pooled variance and mask the outlier, so use the median-based prior.
+            # A median is about half as efficient as a mean, hence half the degrees of freedom.
             study_variance = Variance(noise.spread**2, noise.spread_freedom / 2)
         variance = max(other_variance.value, study_variance.value, rounding_step(runs.values()) ** 2 / 12)
         t = (runs[suspect] - fmean(other_losses)) / math.sqrt(variance * (1 + 1 / len(other_losses)))

@@ -1,4 +1,4 @@
-"""Describe tests, their assumptions and sample sizes in the same terms for every command."""
+"""Describe significance tests, their assumptions and sample sizes, with the same wording for every command."""
 
 from __future__ import annotations
 
@@ -38,13 +38,15 @@ def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
 
 def drop_redundant_columns(table: Table) -> Table:
     """Drop t, empty columns, `failed` if no run failed, and `test` if all rows use the same test."""
-    kept = []
+    kept_columns = []
     for column, name in enumerate(table.header):
         values = {str(row[column]) for row in table.rows} - {""}
         is_redundant = name == "t" or (name == "test" and len(values) == 1) or (name == "failed" and values == {"0"})
         if not is_redundant and (values or not table.rows):
-            kept.append(column)
-    return Table([table.header[i] for i in kept], [[row[i] for i in kept] for row in table.rows], table.notes)
+            kept_columns.append(column)
+    return Table(
+        [table.header[i] for i in kept_columns], [[row[i] for i in kept_columns] for row in table.rows], table.notes
+    )
 
 
 def describe_methods(contrasts: Collection[Contrast]) -> str:
@@ -72,7 +74,7 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
 
 
 def describe_noise(noise: Noise, source: str = "") -> str:
-    """Format the sd across seeds and its origin. `source` qualifies the recipes, such as `of stage 20m`."""
+    """Format the sd across seeds and how it was estimated. `source` names the runs used, such as `of stage 20m`."""
     if math.isinf(noise.spread_freedom):
         return f"{noise.spread:.4f} (as given)"
     estimator = "median-based" if noise.is_moderated and noise.recipes > 2 else "pooled"
@@ -84,9 +86,9 @@ def describe_noise(noise: Noise, source: str = "") -> str:
 def advise_seeds(diff: Difference, seeds: int, tie: float) -> str:
     """Recommend a sample size for an inconclusive difference. `seeds` is the smaller of the two seed counts."""
     effect = max(tie, abs(diff.mean))
-    needed = diff.required_seeds(effect)
-    if needed <= seeds and diff.detectable_effect <= effect:
+    required_seeds = diff.required_seeds(effect)
+    if required_seeds <= seeds and diff.detectable_effect <= effect:
         plan = f"compare only these two recipes, on {max(3, seeds)} new seeds"
     else:
-        plan = f"detecting {effect:.2g} needs about {max(needed, seeds + 1):,} seeds per recipe in total"
+        plan = f"detecting {effect:.2g} needs about {max(required_seeds, seeds + 1):,} seeds per recipe in total"
     return f"{plan} (run them all, then test once)"

@@ -1,4 +1,7 @@
-"""Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep."""
+"""Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep.
+
+A response is the loss as a function of that hyperparameter. A recipe is a configuration apart from its seeds.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +43,15 @@ _EXTRA_SEEDS = 2
 
 @dataclass(frozen=True)
 class Optimum:
-    """The loss as a function of one hyperparameter, with all other settings fixed.
+    """One response (loss against a hyperparameter, with all other settings fixed) and its estimated optimum.
 
     Attributes:
         label: The fixed settings that distinguish this response from the others; empty if it is the only response.
         losses: Value → seed → loss, sorted by value.
         fit: The estimated optimum; None if every value has a diverged run.
         noise: The variance across seeds at this model size; None if it is unknown.
-        off_axis: Value outside `scale`, such as 0 or a beta of 1 → its loss minus the best value's loss; None if the
-            difference has no CI.
+        off_axis: For each value that `scale` cannot transform, such as 0 or a beta of 1, its loss minus the best
+            value's loss; None if the difference has no CI.
         runs: The runs of the best value; empty if the losses come from a table.
     """
 
@@ -81,7 +84,7 @@ class Optimum:
         return [] if self.fit is None else self._round_new_values(self.fit.values_between)
 
     def count_decimals(self, value: float) -> int:
-        """Count the decimals for three significant digits of a value, of 1 - beta, or of a linear axis's step."""
+        """Count the decimals for three significant digits of the value, of 1 - beta, or of a linear axis's step."""
         magnitude = self.scale.step or (1 - value if self.scale is TIME_CONSTANT_SCALE else value)
         return _SIGNIFICANT_DIGITS - 1 - math.floor(math.log10(magnitude))
 
@@ -101,7 +104,7 @@ class Optima:
     """The responses to one hyperparameter in a study.
 
     Attributes:
-        over_sizes: The scaling of the optimum, if the responses differ only in model size.
+        size_scaling: How the optimum scales with model size, if the responses differ only in model size.
         warnings: Messages that name skipped recipes and suspicious runs.
     """
 
@@ -114,7 +117,7 @@ class Optima:
 
 @dataclass
 class _Series:
-    """Recipes that differ only in the hyperparameter, by its value. Series of one `size` share a variance prior."""
+    """Recipes that differ only in the hyperparameter, keyed by its value. Series of equal `size` share a prior."""
 
     name: str
     size: Hashable
@@ -128,6 +131,7 @@ def estimate_optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, n
 
     Args:
         noise: Standard deviation across seeds, known from other runs; it replaces the estimates.
+
     Raises:
         CheckpointError: No two runs differ only in the hyperparameter, or it is not a number.
     """
@@ -201,9 +205,9 @@ def estimate_optima_from_table(study: LossTable, key: str, *, tie: float = TIE, 
         losses_by_seed = series_by_recipe[recipe].losses.setdefault(value, {})
         if repeated := losses_by_seed.keys() & losses.keys():
             raise DataError(
-                f"{study.measured}: seed {min(repeated).seed} of {formatting.escape_control_characters(recipe)} "
-                f"also appears under "
-                "another spelling of this recipe. Remove one of the rows."
+                f"{study.measured}: duplicate rows for seed {min(repeated).seed} of "
+                f"{formatting.escape_control_characters(recipe)}: another row has the same seed and settings, written "
+                "differently. Remove one of the rows."
             )
         losses_by_seed |= losses
         if recipe in study.deviations:
@@ -257,7 +261,11 @@ def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeR
 
 
 def _choose_scale(key: str, values: Iterable[float]) -> Scale:
-    """Choose a logarithmic axis, the time constant for a decay rate, or a linear axis for signed values and logs."""
+    """Choose the axis for the fit.
+
+    Decay rates use their time constant. The axis is linear if any value is negative, if the setting is already a
+    logarithm, or if no value can be transformed. Otherwise it is logarithmic.
+    """
     finite = sorted(filter(math.isfinite, values)) or [0.0]
     scale = TIME_CONSTANT_SCALE if _DECAY_KEY.search(key) and finite[-1] <= 1 else LOG_SCALE
     if finite[0] < 0 or _LOGARITHM_KEY.search(key) or not any(value in scale for value in finite):
@@ -275,9 +283,9 @@ def _estimate_all(key: str, all_series: Sequence[_Series], sd: float | None, tie
 
 def _estimate_noise(group: Sequence[_Series]) -> Noise | None:
     """Estimate the variance from the runs or, for a table of means, from their reported sds."""
-    cells = [runs for series in group for runs in series.losses.values()]
+    recipe_losses = [runs for series in group for runs in series.losses.values()]
     reported = pool_reported_sds(summary for series in group for summary in series.summaries if summary[1] > 0)
-    return reported or estimate_moderated_noise({str(index): runs for index, runs in enumerate(cells)})
+    return reported or estimate_moderated_noise({str(index): runs for index, runs in enumerate(recipe_losses)})
 
 
 def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
@@ -301,7 +309,11 @@ def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Opt
 
 
 def suggest_next_sweep(optimum: Optimum) -> str:
-    """Build the sweep command that refines an optimum; empty if none helps or this version cannot load the config."""
+    """Build the command of a sweep that refines an optimum.
+
+    Returns:
+        An empty string if no further sweep would help, or if this version cannot load the run's config.
+    """
     seeds = sorted({run.seed for run in optimum.runs if isinstance(run.seed, int)})
     if optimum.fit is None or not seeds:
         return ""

@@ -1,4 +1,4 @@
-"""The output of `llama-c4 response`: text, a result table and JSON."""
+"""Format the hyperparameter optima of `llama-c4 response` as text, a result table or JSON."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from llama_c4.studies.table_formats import Cell, Number, Table, format_p
 
 
 def format_optima(optima: Optima) -> str:
-    """Format one block per response, followed by the methods."""
-    blocks = [f"{optima.key}: {format_count(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
+    """Format one section per combination of the other settings, followed by the methods."""
+    sections = [f"{optima.key}: {format_count(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
     for optimum in optima.responses:
         rows = [(f"  {label}", text) for label, text in _describe_optimum(optimum, optima.tie)]
-        blocks.append(
+        sections.append(
             "\n".join(filter(None, [formatting.escape_control_characters(optimum.label), align_columns(rows)]))
         )
     if optima.over_sizes:
-        blocks.append(align_columns(_describe_transfer(optima.over_sizes, optima.tie)))
-    return "\n\n".join(filter(None, [*blocks, "\n".join(_describe_fit_methods(optima))]))
+        sections.append(align_columns(_describe_transfer(optima.over_sizes, optima.tie)))
+    return "\n\n".join(filter(None, [*sections, "\n".join(_describe_fit_methods(optima))]))
 
 
 def format_optimum(optimum: Optimum) -> str:
     """Format the location of an optimum, such as `0.0039, 95% CI [0.0033, 0.0047]`."""
-    response = optimum.fit
-    if response is None:
+    fit = optimum.fit
+    if fit is None:
         return "none: every value has diverged runs"
-    if response.minimum:
-        return f"{optimum.round_value(response.minimum.optimum)}, 95% CI {_format_range(optimum, response.interval)}"
-    (low, high), tested = response.interval, optimum.tested
-    best = f"{response.best} is the best tested value"
+    if fit.minimum:
+        return f"{optimum.round_value(fit.minimum.optimum)}, 95% CI {_format_range(optimum, fit.interval)}"
+    (low, high), tested = fit.interval, optimum.tested
+    best = f"{fit.best} is the best tested value"
     if low is None and high is None:
         return f"inconclusive from {tested[0]} to {tested[-1]}; {best}"
     if low is not None and high is not None:
@@ -47,27 +47,27 @@ def format_optimum(optimum: Optimum) -> str:
     edge, side = (tested[0], f"below {high}") if low is None else (tested[-1], f"above {low}")
     return (
         f"{side}: the loss is still decreasing at {edge}"
-        if response.best == edge
+        if fit.best == edge
         else f"{side}, perhaps beyond {edge}; {best}"
     )
 
 
 def tabulate_optima(optima: Optima) -> Table:
-    """Build a table with one row per response."""
+    """Build a table with one row per combination of the other settings."""
     header = ["settings", "runs", f"best tested {optima.key}", "optimum", "95% CI low", "95% CI high", "method"]
     rows, notes = (
         list[list[Cell]](),
         [*_describe_fit_methods(optima), "An empty CI limit is unknown or beyond the tested values."],
     )
     for optimum in optima.responses:
-        response, noise = optimum.fit, optimum.noise
-        minimum = response.minimum if response else None
-        interval = response.interval if response and noise else (None, None)
-        values = [response.best if response else None, minimum.optimum if minimum else None, *interval]
+        fit, noise = optimum.fit, optimum.noise
+        minimum = fit.minimum if fit else None
+        interval = fit.interval if fit and noise else (None, None)
+        values = [fit.best if fit else None, minimum.optimum if minimum else None, *interval]
         numbers = [
             Number(value, "g" if value is None else f".{max(0, optimum.count_decimals(value))}f") for value in values
         ]
-        method = "cubic fit" if minimum else "bracket" if response and noise else ""
+        method = "cubic fit" if minimum else "bracket" if fit and noise else ""
         variance = [Number(noise.spread if noise else None, ".4f"), Number(noise.spread_freedom if noise else None)]
         rows.append([optimum.label, Number(optimum.num_runs, "d"), *numbers, method, *variance])
         notes += [f"{optimum.label} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
@@ -107,7 +107,7 @@ def _describe_optimum(optimum: Optimum, tie: float) -> list[tuple[str, str]]:
 
 
 def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
-    """Describe the values that diverged or are off the axis."""
+    """Describe the values left out of the fit: values that diverged, and values such as 0 that have no logarithm."""
     rows = []
     for value, losses in optimum.losses.items():
         if diverged := sum(not math.isfinite(loss) for loss in losses.values()):
@@ -128,7 +128,7 @@ def _describe_transfer(transfer: Transfer, tie: float) -> list[tuple[str, str]]:
     small, large = formatting.format_compact(transfer.sizes[0]), formatting.format_compact(transfer.sizes[-1])
     low, high = transfer.interval
     caveat = "; a line through two points" if len(transfer.sizes) == 2 else ""
-    result = "the optimum transfers" if transfer.most < tie else f"not significantly below {tie:g}"
+    result = "the optimum transfers" if transfer.most < tie else f"cannot rule out a loss increase above {tie:g}"
     delta = f"Δ loss {transfer.cost:.4f}, at most {transfer.most:.4f}"
     return [
         ("size scaling", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
@@ -163,19 +163,24 @@ def optima_to_json(optima: Optima) -> dict[str, Any]:
 
 
 def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
-    response = optimum.fit
+    """Convert one optimum to JSON values.
+
+    Keys with terse names: `others` labels the other settings, `walls` lists the values that diverged, and `beyond` and
+    `between` are the suggested values outside and inside the tested range.
+    """
+    fit = optimum.fit
     losses = {str(value): [_finite_or_none(loss) for loss in runs.values()] for value, runs in optimum.losses.items()}
     fields: dict[str, Any] = {"others": optimum.label, "losses": losses, "noise": _noise_to_json(optimum.noise)}
-    if response is None:
+    if fit is None:
         return fields | {"best": None}
-    minimum = response.minimum
+    minimum = fit.minimum
     return fields | {
-        "best": response.best,
-        "interval": optimum.noise and response.interval,
+        "best": fit.best,
+        "interval": optimum.noise and fit.interval,
         "optimum": minimum and minimum.optimum,
         "plateau": minimum and minimum.plateau,
         "misfit": minimum and minimum.curve.misfit,
-        "walls": {str(value): {"diverged": count, "runs": runs} for value, (count, runs) in response.diverged.items()},
+        "walls": {str(value): {"diverged": count, "runs": runs} for value, (count, runs) in fit.diverged.items()},
         "beyond": optimum.values_outside,
         "between": optimum.values_between,
         "at_zero": _difference_to_json(optimum.off_axis.get(0)),

@@ -1,4 +1,4 @@
-"""Rank recipes by mean loss and test each against the best."""
+"""Rank recipes (configurations apart from their seeds) by mean loss, and test each against the best."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, f
 from llama_c4.studies.table_formats import format_p
 
 MAX_LISTED_RECIPES = 5
-"""Maximum number of recipes named in a sentence. The rest are counted."""
+"""Maximum number of recipes named in a sentence. The rest are summarized as a count."""
 CAPTION = (
     "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
     "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
@@ -38,11 +38,11 @@ class RankingEntry:
         seeds: Number of runs.
         loss: Mean loss.
         reach: Half-width of the mean's 95% CI.
-        behind: Difference from the recipe with the lowest mean; over shared seeds if the test is paired.
+        behind: Loss difference from the best recipe. If the test is paired, it uses only the shared seeds.
         behind_low: Lower bound of the simultaneous 95% CI of that difference.
         behind_high: Upper bound of that CI.
-        may_be_best: Whether the recipe is not significantly worse than the lowest mean.
-        test: Name of the test against the lowest mean.
+        may_be_best: Whether the recipe is not significantly worse than the best recipe.
+        test: Name of the test against the best recipe.
         df: Degrees of freedom of the test; None if infinite.
         p: Adjusted p-value of the test.
     """
@@ -67,7 +67,7 @@ class Ranking:
     Attributes:
         noise: The variance estimate, if available.
         noise_source: Name of the other study that supplied `noise`, if any.
-        is_pair: Whether there are two recipes that are tested on their runs only, without `noise`.
+        is_pair: Whether there are exactly two recipes and their test uses only their runs, ignoring `noise`.
         paired: True or False if paired or unpaired tests were requested.
         contrasts: Recipe → its test against the best recipe.
     """
@@ -105,7 +105,7 @@ class Ranking:
         return contrast.difference if contrast else None
 
     def contrast(self, a: str, b: str) -> Contrast | None:
-        """Test any recipe B minus A with the ranking's method and adjustment."""
+        """Test the loss of recipe `b` minus the loss of recipe `a`, with the ranking's method and adjustment."""
         diff = compare_means(
             self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired
         )
@@ -122,7 +122,7 @@ def rank_recipes(
     """Rank recipes by mean loss.
 
     Args:
-        fallback_noise: Another study's variance estimate and name, used if no recipe is replicated.
+        fallback_noise: Another study's variance estimate and name, used if no recipe has several seeds.
         known_noise: A variance estimate that replaces the study's.
         paired: Force paired or unpaired tests.
 
@@ -153,7 +153,7 @@ def rank_recipes(
             continue
         diff, (low, high) = contrast.difference, contrast.interval
         if len(runs) == 1 and entry.behind > NEAR and low > 0 and not known_noise:
-            # Far from the best, the prior is too poor a guide to the variance to report a CI for a single run.
+            # The prior variance does not apply to a recipe far from the best, so report no CI for its single run.
             entries[index] = replace(entry, may_be_best=False)
             del contrasts[entry.recipe]
             continue
@@ -175,8 +175,7 @@ def check_pairs(losses: Losses, a: str, b: str) -> None:
     if (pairs := len(losses[a].keys() & losses[b].keys())) < 2:
         raise DataError(
             f"--paired: {a!r} and {b!r} have {format_count(pairs, 'pair')} of finished runs with the same seed "
-            f"and data "
-            "order; expected at least 2. Run both on the same seeds, or remove --paired."
+            "and data order; expected at least 2. Run both on the same seeds, or remove --paired."
         )
 
 
@@ -220,26 +219,25 @@ def summarize_ranking(ranking: Ranking) -> list[str]:
             f"seeds were known to be less than {largest_sd:.4f}.",
         ]
     sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
-    if rivals := ranking.contenders:
-        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_names(rivals)}."]
-        sentences.append(f"For {best.recipe} and {rivals[0]}, {advise_on_rival(ranking)}.")
+    if contenders := ranking.contenders:
+        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_names(contenders)}."]
+        sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_rival(ranking)}.")
     sentences.append(
         f"The lowest of {len(ranking.entries)} means has a selection bias of about {ranking.selection_bias:.4f} "
-        f"if all recipes "
-        "are equal: rerun it on new seeds before reporting it."
+        "if all recipes are equal: rerun it on new seeds before reporting it."
     )
     return [*sentences, format_seed_variance(noise, ranking.noise_source)]
 
 
 def advise_on_rival(ranking: Ranking) -> str:
     """Recommend how to decide between the best recipe and its closest contender."""
-    best, rival = ranking.entries[0].recipe, ranking.contenders[0]
-    contrast = ranking.contrasts.get(rival)
-    if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, rival}:
+    best, contender = ranking.entries[0].recipe, ranking.contenders[0]
+    contrast = ranking.contrasts.get(contender)
+    if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, contender}:
         return "inspect the runs with outlying or identical losses before adding seeds"
     if max(map(abs, contrast.interval)) <= TIE:
         return f"choose either: they are equivalent within {TIE:g}"
-    return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[rival])), TIE)
+    return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[contender])), TIE)
 
 
 def format_seed_variance(noise: Noise, source: str = "") -> str:

@@ -1,4 +1,4 @@
-"""Summarize a study's recipes as dicts: settings, mean loss across seeds and confidence intervals."""
+"""Summarize recipes (configurations apart from their seeds) as dicts: settings, mean loss and confidence intervals."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from llama_c4.studies.ranking import RankingEntry, rank_recipes
 def recipes(folder: str | Path) -> list[dict[str, Any]]:
     """Summarize the runs at or below a folder, one dict per recipe, for `pandas.DataFrame`. Does not import torch.
 
-    Losses are in nats per target, and unknown values are None. The keys are:
+    Losses are in nats per token, and unknown values are None. The keys are:
 
         recipe               the settings that distinguish the recipe, as a label
         corpus               the text and vocabulary; each corpus is ranked separately
         loss                 mean final loss across seeds, on the full validation split; lowest first
         reach                half-width of the mean's 95% confidence interval (CI)
-        behind               difference from the lowest mean; over shared seeds if the test is paired
+        behind               loss difference from the best recipe; a paired test uses only the shared seeds
         behind_low/_high     95% CI of that difference, simultaneous for all recipes
-        may_be_best          whether the recipe is not significantly worse than the lowest mean
+        may_be_best          whether the recipe is not significantly worse than the best recipe
         test, df, p          name, degrees of freedom and adjusted p-value of that test
         seeds                number of runs with a finite final loss
         diverged             number of diverged runs; a recipe with a diverged run has no mean
@@ -41,7 +41,7 @@ def recipes(folder: str | Path) -> list[dict[str, Any]]:
 
 
 def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
-    """Map each run folder to its recipe's statistics, for W&B. A single run gives no records."""
+    """Map each run folder to its recipe's statistics, for W&B. Return no records if there is only one run."""
     rows = [row for row in build_recipe_rows(runs) if row["loss"] is not None] if len(runs) > 1 else []
     fields = ("loss", "reach", "behind", "may_be_best", "seeds")
     return {

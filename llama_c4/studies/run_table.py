@@ -95,7 +95,7 @@ GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
 
 
 def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
-    """Build the columns. The last lists the settings that differ between runs whose names differ only in suffix."""
+    """Build the columns, ending with `differs in`: the settings that distinguish runs whose names look alike."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(strip_recipe_hash(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
@@ -106,15 +106,19 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
             [{key: value for key, value in run.settings.items() if key not in keys_in_name} for run in group]
         )
         differences |= {run.path: label for run, label in zip(group, run_labels, strict=True)}
-    is_needed = any(differences.values())
-    display = (lambda run: differences[run.path]) if is_needed else None
+    has_differences = any(differences.values())
+    display = (lambda run: differences[run.path]) if has_differences else None
     names = _qualify_names(runs)
-    name = replace(
+    name_column = replace(
         COLUMNS[0],
         display=lambda run: formatting.escape_control_characters(names[run.path]),
         value=lambda run: names[run.path],
     )
-    return [name, *COLUMNS[1:], Column("differs in", display, lambda run: differences[run.path], is_left_aligned=True)]
+    return [
+        name_column,
+        *COLUMNS[1:],
+        Column("differs in", display, lambda run: differences[run.path], is_left_aligned=True),
+    ]
 
 
 def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
@@ -172,7 +176,7 @@ def format_table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
 
 
 def fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column], bool]:
-    """Select the columns that fit, hiding empty columns first. Also return whether names need separate lines."""
+    """Select the columns that fit, hiding empty columns first. Also return whether run names need separate lines."""
     columns = [column for column in build_columns(runs) if column.display is not None]
     widths = {column.heading: _measure_width(column, runs) for column in columns}
     drop_priorities = {

@@ -1,7 +1,8 @@
 """Estimate the effect of each setting that a study varied. `report.study_summary` formats the results.
 
-The *best* recipe has the lowest mean loss. Each value of a setting is represented by the best recipe with that value,
-so an effect is the loss increase after tuning all other settings for that value.
+A recipe is a configuration apart from its seeds, and the best recipe has the lowest mean loss. Each value of a setting
+is represented by the best recipe with that value, so an effect is the loss increase that remains after tuning all other
+settings for that value.
 """
 
 from __future__ import annotations
@@ -34,12 +35,13 @@ _ASSIGNMENT = re.compile(r"(?<![^\s,])([^\s,=]+)=(\[[^]]*]|\([^)]*\)|[^\s,]+),?"
 
 @dataclass(frozen=True, kw_only=True)
 class SettingEffect:
-    """The loss increase from using another value of a setting. The field names are JSON keys.
+    """The loss increase from using a non-best value of a setting. The field names are JSON keys.
 
     Attributes:
         setting: Dotted key.
+        value: The non-best value.
         best: The setting's value in the best recipe.
-        costs: Loss increase over the best recipe, in nats per target.
+        costs: Loss increase over the best recipe, in nats per token.
         interval: 95% CI, simultaneous for all effects; None if the seed variance is unknown.
         seeds: Number of runs of `recipe`.
         is_far: Whether `recipe` is a single run that is clearly worse, but too far from the best to estimate a CI.
@@ -72,9 +74,9 @@ class Study:
     """Runs whose losses are comparable.
 
     Attributes:
-        name: Label that distinguishes the study from the others on a card; may be empty.
+        name: Label that distinguishes the study from the others in `llama-c4 card`; may be empty.
         runs: All runs, including unfinished runs.
-        fallback_noise: Another study's variance estimate and name, used if this study has no replicated recipe.
+        fallback_noise: Another study's variance estimate and name, used if this study has no recipe with several seeds.
         table: The source of the losses if there are no run folders.
         sd: Known sd across seeds, which replaces the estimate.
         paired: Force paired or unpaired tests.
@@ -151,7 +153,7 @@ class Study:
 
     @property
     def boundary_optima(self) -> dict[str, str]:
-        """Numeric setting → `highest` or `lowest`, if the significantly best value is at that end of the grid."""
+        """Numeric setting → `highest` or `lowest`, if that end of its grid significantly beats the rest."""
         edges = {}
         for key in self.varied_keys:
             best = self._settings[self.ranking.entries[0].recipe].get(key)
@@ -189,9 +191,10 @@ class Study:
 
 
 def _parse_names(names: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """Read settings from names such as `muon lr=0.02`; other text becomes the setting `recipe`.
+    """Parse settings from recipe names such as `muon lr=0.02`. Text that is not KEY=VALUE becomes the setting `recipe`.
 
-    Names are kept whole unless all have the same keys and their settings distinguish them.
+    If the names do not all have the same keys, or if two names parse to the same settings, each whole name is used as
+    the setting `recipe`.
     """
     parsed: dict[str, dict[str, Any]] = {}
     for name in names:
@@ -213,14 +216,18 @@ def _parse_value(text: str) -> int | float | str:
 
 
 def _find_varied_keys(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """List the settings in which recipes differ, keeping only the first of settings that always change together."""
-    kept: dict[tuple[int, ...], str] = {}
+    """List the settings in which recipes differ. Of settings that always change together, list only the first."""
+    key_by_pattern: dict[tuple[int, ...], str] = {}
     for key in sorted(filter(is_recipe_key, find_differing_keys(recipes)), key=label_sort_key):
-        codes: dict[str, int] = {}
-        kept.setdefault(
-            tuple(codes.setdefault(format_setting_value(settings, key), len(codes)) for settings in recipes), key
+        value_indices: dict[str, int] = {}
+        key_by_pattern.setdefault(
+            tuple(
+                value_indices.setdefault(format_setting_value(settings, key), len(value_indices))
+                for settings in recipes
+            ),
+            key,
         )
-    return list(kept.values())
+    return list(key_by_pattern.values())
 
 
 def _build_effect(key: str, value: str, best: str, entry: RankingEntry) -> SettingEffect:
@@ -246,7 +253,8 @@ def group_into_studies(
 
     Args:
         group: Returns the name of a run's study.
-        share_noise: Whether a study without a variance estimate uses the estimate with the most degrees of freedom.
+        share_noise: Whether a study without a variance estimate borrows one from another study. It takes the
+            estimate with the most degrees of freedom.
     """
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:

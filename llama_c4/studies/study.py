@@ -1,4 +1,7 @@
-"""Collect the final losses of run folders by recipe and seed, and determine which runs can be paired."""
+"""Collect the final losses of run folders by recipe and seed, and determine which runs can be paired.
+
+A recipe is a configuration apart from its seeds.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ class PairingKey(NamedTuple):
 
     Attributes:
         seed: The formatted seed: `42`, or `42/7` if initialization and data order have separate seeds.
-        data_order: A digest of the blocks that the run read, or the settings that determine them.
+        data_order: A digest of the training sequences that the run read, or else the settings that determine them.
     """
 
     seed: str
@@ -48,7 +51,7 @@ class LossTable:
 
     Attributes:
         losses: Recipe → pairing key → loss; NaN if the run diverged.
-        measured: Description of the losses: the validation scope, or the table's file name.
+        source: Where the losses come from: the validation split or subset, or the table's file name.
         pairing: Description of what paired runs have in common; empty if unknown.
         evaluation_noise: Sampling error from the validation text; known only for a comparison of two recipes.
         unpaired_reason: Why some runs with the same seed cannot be paired; empty if all can.
@@ -56,7 +59,7 @@ class LossTable:
         noise_source: Description of the origin of `noise`, if it comes from other runs.
         is_mean: Whether each loss is a copy of its recipe's mean, so that `losses` gives no variance.
         warnings: Messages for the user, one sentence each.
-        deviations: Recipe → sd across seeds, for a table of means.
+        reported_sds: Recipe → sd across seeds, for a table of means.
     """
 
     losses: Mapping[str, Mapping[PairingKey, float]]
@@ -71,13 +74,13 @@ class LossTable:
     deviations: Mapping[str, float] = field(default_factory=dict)
 
     def prepare_samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
-        """Return the losses to test, and the variance estimate unless it should come from those losses.
+        """Return the losses to test and a variance estimate. The estimate is None if it should come from the losses.
 
-        Unpaired t-tests depend only on each recipe's mean, sd and count. If a table of means has them all, evenly
-        spaced values with these statistics replace the runs.
+        Unpaired t-tests depend only on each recipe's mean, sd and number of runs. If a table of means gives all three,
+        each recipe gets synthetic, evenly spaced losses with those statistics.
 
         Args:
-            sd: Known sd across seeds, which takes precedence.
+            sd: Known sd across seeds, which takes precedence over any estimate.
 
         Raises:
             DataError: The table has means and no positive sd.
@@ -92,7 +95,7 @@ class LossTable:
             for name, runs in replicated.items():
                 n = len(runs)
                 step = self.deviations[name] * math.sqrt(12 / (n * (n + 1)))
-                samples[name] = {draw: mean + step * (i - (n - 1) / 2) for i, (draw, mean) in enumerate(runs.items())}
+                samples[name] = {key: mean + step * (i - (n - 1) / 2) for i, (key, mean) in enumerate(runs.items())}
             return samples, None
         if self.noise is None or not self.noise.spread:
             raise DataError(f"{self.measured}: a table of means needs a positive sd. Add a column sd, or pass --noise.")
@@ -100,11 +103,11 @@ class LossTable:
 
 
 def read_final_losses(paths: Sequence[Path]) -> LossTable:
-    """Read the final losses of the finished runs in some folders.
+    """Read the final losses of the finished runs in the given folders.
 
     Runs that differ only in their seeds form a recipe. If there is only one recipe and a seed occurs in several
-    folders, the folders are compared with each other. If no recipe has two seeds, the variance is estimated from
-    sibling run folders.
+    folders, the folders are compared with each other. If no recipe has two seeds, the variance is estimated from the
+    other runs in the same parent folders.
 
     Raises:
         CheckpointError: There is nothing to compare, or the losses are not comparable.
@@ -119,8 +122,10 @@ def read_final_losses(paths: Sequence[Path]) -> LossTable:
     runs = [run for run in runs if _get_final_loss(run, scope) is not None]
     if not runs:
         raise CheckpointError(f"no run has finished: {'; '.join(warnings)}")
-    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
-    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
+    auto_precision_runs = (run for run in runs if run.settings.get("runtime.precision") == "auto")
+    precisions = {
+        run.environment["precision"]: run.name for run in auto_precision_runs if run.environment.get("precision")
+    }
     if len(precisions) > 1:
         examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
         warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
@@ -137,10 +142,10 @@ def read_final_losses(paths: Sequence[Path]) -> LossTable:
         if repeated := [seed for seed, losses in losses_by_seed.items() if len(losses) > 1]:
             name = recipe.label or "the recipe"
             warnings.append(f"{name} has runs with different losses for seed {', '.join(repeated)}; using the first")
-    study = _build_loss_table(recipes, scope, warnings)
-    if scope == "subset" or any(len(group) > 1 for group in study.losses.values()):
-        return study
-    return replace(study, noise=_estimate_noise_from_siblings(paths, runs), noise_source="in the same folder")
+    table = _build_loss_table(recipes, scope, warnings)
+    if scope == "subset" or any(len(group) > 1 for group in table.losses.values()):
+        return table
+    return replace(table, noise=_estimate_noise_from_siblings(paths, runs), noise_source="in the same folder")
 
 
 def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
@@ -173,28 +178,28 @@ def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: lis
     has_digests = all(_read_digests(run) for run in runs)
     fingerprints = {run.path: _read_digests(run) if has_digests else _fingerprint_settings(run) for run in runs}
     losses: dict[str, dict[PairingKey, float]] = {}
-    weights: dict[PairingKey, set[str]] = {}
+    init_digests: dict[PairingKey, set[str]] = {}
     for recipe in recipes:
         first = recipe.runs[0]
         name = recipe.label or first.name
         recipe_losses = losses[str(first.path) if name in losses else name] = {}
         for run in recipe.runs:
-            loss, draw = (
+            loss, pairing_key = (
                 _get_final_loss(run, scope),
                 PairingKey(_format_seeds(run.draw), fingerprints[run.path]["blocks"]),
             )
             assert loss is not None
-            recipe_losses.setdefault(draw, loss)
-            weights.setdefault(draw, set()).add(fingerprints[run.path]["initial_weights"])
+            recipe_losses.setdefault(pairing_key, loss)
+            init_digests.setdefault(pairing_key, set()).add(fingerprints[run.path]["initial_weights"])
     data = "same data order" if has_digests else "same data settings"
-    has_same_init = all(len(digests) == 1 for digests in weights.values())
-    shared = f"same initial weights, {data}" if has_same_init else f"{data}, different initial weights"
+    has_same_init = all(len(digests) == 1 for digests in init_digests.values())
+    pairing = f"same initial weights, {data}" if has_same_init else f"{data}, different initial weights"
     if not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
-        shared = ""  # what a seed determines in another program is unknown
+        pairing = ""  # for runs of another program, we do not know what the seed controls
     return LossTable(
         losses,
         measured="full validation split" if scope == "full" else "validation subset",
-        pairing=shared,
+        pairing=pairing,
         evaluation_noise=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
         unpaired_reason=_explain_unpaired(runs, fingerprints),
         warnings=warnings,
@@ -210,7 +215,7 @@ def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns) -> EvaluationNoise | No
 
 
 def _read_digests(run: RunSummary) -> Record:
-    """Return the digests `initial_weights` and `blocks` from the lineage; empty for runs that predate them."""
+    """Return the digests of the initial weights and the training data (`blocks`); empty for runs of older versions."""
     digests = {
         key: value for line in run.lineage for key, value in line.items() if key in ("initial_weights", "blocks")
     }
@@ -246,12 +251,12 @@ def _get_data_order_settings(run: RunSummary) -> dict[str, Any]:
     return settings | {"token cache": cache and cache[:8], "budget": run.total_targets}
 
 
-def _format_seeds(draw: Hashable) -> str:
-    return "/".join(map(_format_seeds, draw)) if isinstance(draw, tuple) else str(draw)
+def _format_seeds(seeds: Hashable) -> str:
+    return "/".join(map(_format_seeds, seeds)) if isinstance(seeds, tuple) else str(seeds)
 
 
 def _have_common_seed(groups: Sequence[Sequence[RunSummary]]) -> bool:
-    counts = Counter(draw for group in groups for draw in {run.draw for run in group})
+    counts = Counter(seeds for group in groups for seeds in {run.draw for run in group})
     return max(counts.values(), default=0) > 1
 
 
@@ -269,7 +274,7 @@ def _get_final_loss(run: RunSummary, scope: Scope) -> float | None:
 
 
 def _choose_scope(runs: Sequence[RunSummary]) -> Scope:
-    """Choose the full validation split, or the subset if no run was evaluated on the full split."""
+    """Choose the full validation split, or the subset if finished runs were evaluated only on the subset."""
     subset_only = [run for run in runs if get_final_loss(run) is None and _get_final_loss(run, "subset") is not None]
     with_full_loss = [run for run in runs if not run.is_diverged and get_final_loss(run) is not None]
     if not subset_only:

@@ -1,6 +1,6 @@
 """Read the files of another program's run, collecting errors instead of raising them.
 
-Unlike our own files, these may contain a bare NaN or Infinity and may lack the last newline.
+Unlike our own files, these may contain an unquoted NaN or Infinity and may lack the final newline.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Row:
     errors: list[str]
 
     def number(self, key: str) -> float | None:
-        """Return a number, which may be quoted, as strict JSON writers quote "NaN"."""
+        """Return a number. Quoted numbers are accepted, because strict JSON writers quote "NaN"."""
         value = self.values.get(key)
         if value is None:
             return None
@@ -58,11 +58,11 @@ class Row:
         return None
 
     def numbers(self, names: Mapping[str, str]) -> dict[str, float]:
-        """Return the numbers that are present, renamed by `names` (their key → our key)."""
+        """Return the numbers that are present, renamed by `names` (key in the file → llama_c4 key)."""
         return {ours: value for theirs, ours in names.items() if (value := self.number(theirs)) is not None}
 
     def statistics(self) -> dict[str, float]:
-        """Return the numbers whose keys have a group, such as `norm/grad`."""
+        """Return the numbers whose keys contain a slash, such as `norm/grad`."""
         return {key: value for key, value in self.values.items() if "/" in key and type(value) in (int, float)}
 
 
@@ -124,7 +124,7 @@ class RunFiles:
 
 
 def _normalize_number(value: Any) -> Any:
-    """Give equal settings one spelling. Writers that use PyYAML, for example, pass 1e-3 on as a string."""
+    """Convert numeric strings to numbers, and whole floats to ints. PyYAML, for example, reads 1e-3 as a string."""
     if isinstance(value, str) and _NUMBER.fullmatch(value):
         value = json.loads(value)
     return int(value) if isinstance(value, float) and value.is_integer() else value

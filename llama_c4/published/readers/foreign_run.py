@@ -10,19 +10,20 @@ from typing import Any
 from llama_c4.metrics.records import Record
 
 UNKNOWN_STATE = "published"
-"""The state of a run whose files do not record how it ended."""
+"""The state shown for an imported run whose files do not record how it ended."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ForeignRun:
-    """The contents of an equivalent run folder.
+    """An imported run, in the structure of a llama_c4 run folder.
 
     Attributes:
-        settings: Dotted key → value. Keys under `run.` do not distinguish recipes.
-        records: Rows of metrics.jsonl; `update` counts finished updates and `targets` is cumulative.
+        settings: Dotted key → value. Keys under `run.` are ignored when runs are grouped by configuration.
+        records: Rows of metrics.jsonl. `update` counts finished optimizer steps, and `targets` counts the tokens
+            trained on so far.
         message: The format's name and other remarks for the report.
         lr: Peak learning rate.
-        total_targets: The training budget.
+        total_targets: The training budget, in tokens.
         totals: Fields of result.json in addition to the final validation.
         dynamics: Rows of dynamics/scalars.jsonl.
         environment: Fields of environment.json.
@@ -42,17 +43,17 @@ class ForeignRun:
 
 
 def make_record(kind: str, update: int, batch_tokens: int | None) -> dict[str, Any]:
-    """Start a record that was taken after `update` updates of constant size."""
+    """Create the common fields of a record taken after `update` updates of `batch_tokens` tokens each."""
     return {"kind": kind, "update": update, "targets": update * batch_tokens if batch_tokens else None}
 
 
 def make_dynamics_record(step: int, batch_tokens: int | None) -> dict[str, Any]:
-    """Start the dynamics record of a zero-based step, which is measured at the weights before its update."""
+    """Create the common fields of the dynamics record of a zero-based step, measured before that step's update."""
     return make_record("dynamics", step, batch_tokens) | {"update": step + 1}
 
 
 def keep_latest(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Sort records by update. Where a resumed run logged an update again, the later values win."""
+    """Sort records by update. If a resumed run logged an update again, the later values replace the earlier values."""
     latest: dict[tuple[int, str], dict[str, Any]] = {}
     for record in records:
         latest.setdefault((record["update"], record["kind"]), {}).update(record)
@@ -62,7 +63,7 @@ def keep_latest(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 def rename_settings(
     settings: Mapping[str, Any], names: Mapping[str, str], *, not_recipe: Sequence[str]
 ) -> dict[str, Any]:
-    """Rename settings, and move those that match a glob pattern of `not_recipe` under `run.`."""
+    """Rename settings by `names`. Move keys that match a metadata glob pattern under `run.`, which grouping ignores."""
     return {
         f"run.{key}" if any(fnmatchcase(key, pattern) for pattern in not_recipe) else names.get(key, key): value
         for key, value in settings.items()

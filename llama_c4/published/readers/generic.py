@@ -1,4 +1,4 @@
-"""Read a metrics.jsonl of unknown origin by common key names, and state every convention that this assumes."""
+"""Read a metrics.jsonl of unknown format by recognizing common key names, and report every assumption made."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _ALIASES = {
 _VALIDATION_SPLITS = ("val", "valid", "validation", "final_validation", "eval", "evaluation", "dev")
 _BATCH_KEYS = ("batch_tokens", "tokens_per_step", "tokens_per_update", "tokens_per_batch")
 _BUDGET_KEYS = ("max_steps", "total_steps", "num_steps", "train_steps", "max_iters", "num_iterations")
-_NOT_RECIPE = (
+_METADATA_PATTERNS = (
     *("*out_dir", "*output_dir", "*run_dir", "*log_dir", "*logging_dir", "*save_dir", "*checkpoint_dir"),
     *("*run_name", "*run_id", "*job_id", "*timestamp", "hostname", "device", "wandb*"),
 )
@@ -63,10 +63,10 @@ def read(files: RunFiles) -> ForeignRun:
         records.append(validations[-1] | {"kind": "final_validation"})
 
     names = {}
-    for ours, aliases in (("runtime.seed", ("seed", "random_seed")), ("runtime.data_seed", ("data_seed",))):
+    for config_key, aliases in (("runtime.seed", ("seed", "random_seed")), ("runtime.data_seed", ("data_seed",))):
         if key := _find_setting(config, aliases):
-            names[key] = ours
-            assumptions.append(f"`{key}` is {ours}")
+            names[key] = config_key
+            assumptions.append(f"`{key}` is {config_key}")
     dynamics = [
         make_dynamics_record(step, batch_tokens) | row.statistics()
         for row in files.read_jsonl(SCALARS_FILE)
@@ -78,7 +78,7 @@ def read(files: RunFiles) -> ForeignRun:
         files.errors.append(f"{files.metrics[0].source}: expected a `step` and a `train_loss` or `val_loss`")
     lr_key = _find_setting(config, _ALIASES["lr"])
     return ForeignRun(
-        settings=rename_settings(config.values, names, not_recipe=_NOT_RECIPE),
+        settings=rename_settings(config.values, names, not_recipe=_METADATA_PATTERNS),
         records=records,
         state=str(files.read_json(RESULT_FILE).values.get("status") or "").strip() or UNKNOWN_STATE,
         message="unknown format" + (f"; ignored fields: {', '.join(ignored)}" if ignored else ""),
@@ -90,11 +90,11 @@ def read(files: RunFiles) -> ForeignRun:
 
 
 def _find_setting(config: Row, aliases: Sequence[str]) -> str | None:
-    """Find the least nested numeric setting with one of these names; None if its value is ambiguous."""
+    """Find the key of the least nested numeric setting with one of these names; None if it is missing or ambiguous."""
     values = config.values
     keys = [key for key in values if key.rpartition(".")[2].lower() in aliases and type(values[key]) in (int, float)]
-    top = [key for key in keys if key.count(".") == min(other.count(".") for other in keys)]
-    return top[0] if len({values[key] for key in top}) == 1 else None
+    shallowest = [key for key in keys if key.count(".") == min(other.count(".") for other in keys)]
+    return shallowest[0] if len({values[key] for key in shallowest}) == 1 else None
 
 
 def _normalize(rows: Sequence[Row]) -> tuple[list[Row], list[str]]:
@@ -129,9 +129,11 @@ def _infer_batch_tokens(files: RunFiles, rows: Sequence[Row]) -> tuple[int | Non
     logged = {row.integer("step"): row.integer("tokens") for row in training}
     counts = sorted((step, tokens) for step, tokens in logged.items() if step is not None and tokens is not None)
     if len(counts) > 1:
-        (first_step, first), (last_step, last) = counts[0], counts[-1]
+        (first_step, first_tokens), (last_step, last_tokens) = counts[0], counts[-1]
         if all(before < after for (_, before), (_, after) in pairwise(counts)):
-            return (last - first) // (last_step - first_step), "the token count is cumulative, with a constant batch"
+            return (last_tokens - first_tokens) // (
+                last_step - first_step
+            ), "the token count is cumulative, with a constant batch"
     if (key := _find_setting(files.config, _BATCH_KEYS)) and (batch_tokens := files.config.integer(key)):
         return batch_tokens, f"`{key}` is the tokens per step"
     if len(counts) > 1 and len({tokens for _, tokens in counts}) == 1:

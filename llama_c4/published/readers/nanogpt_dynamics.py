@@ -1,6 +1,7 @@
-"""Read the training dynamics of a nanogpt-fullbatch run (`instr/fb_hooks.py`, `posthoc_curvature.py`).
+"""Read the training dynamics of a shawnghu/nanogpt-fullbatch run (`instr/fb_hooks.py`, `posthoc_curvature.py`).
 
-Step t is measured at the weights after t updates, along update t + 1, both during training and at checkpoints.
+Step t is measured at the weights after t updates, in the direction of update t + 1. This holds both during training and
+at checkpoints.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ NAMES = {
     "sharp/lambda_max": "extremes/top_1",
     "sharp/lambda_min": "extremes/bottom_1",
 }
-"""Their name → our name for the same quantity."""
+"""Name in nanogpt-fullbatch → name of the same quantity in llama_c4."""
 _SINGULAR_VALUES = re.compile(r"spec/sv/([wgu])/(\w+)/(\w+)")
 _TENSORS = {"w": "weight", "g": "grad", "u": "update"}
 # Their eff_rank uses the entropy of σ²/Σσ² and our effective_rank uses that of σ/Σσ, so the names must differ.
@@ -47,7 +48,7 @@ def read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, A
             step, statistics = row.integer("step"), row.statistics()
             if step is None or not statistics:
                 continue
-            if step == 0:  # the publication marks its eigenvalues at initialization as not meaningful
+            if step == 0:  # the authors mark the eigenvalues at initialization as not meaningful
                 statistics = {key: value for key, value in statistics.items() if not key.startswith("sharp/")}
             curve = _read_line_probe(files, step) if rows is logged and "line/a_star" in statistics else {}
             records.append(make_dynamics_record(step, batch_tokens) | translate_statistics(statistics) | curve)
@@ -72,7 +73,7 @@ def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
 
 
 def _read_line_probe(files: RunFiles, step: int) -> dict[str, list[float]]:
-    """Convert their absolute losses L(θ + a·u) to our changes L(θ + a·u) - L(θ), for a ≠ 0."""
+    """Read the loss along the update u, converting the stored L(θ + a·u) to L(θ + a·u) - L(θ) for a ≠ 0."""
     path = files.folder / ARRAYS_FOLDER / f"step_{step:06d}.npz"
     if not path.is_file():
         return {}
@@ -85,5 +86,5 @@ def _read_line_probe(files: RunFiles, step: int) -> dict[str, list[float]]:
     except (OSError, ValueError, LookupError, EOFError, BadZipFile) as error:
         files.errors.append(f"{path}: cannot read the line probe ({error})")
         return {}
-    kept = (points != 0) & np.isfinite(changes)
-    return {"line/points": points[kept].tolist(), "line/changes": changes[kept].tolist()}
+    is_valid = (points != 0) & np.isfinite(changes)
+    return {"line/points": points[is_valid].tolist(), "line/changes": changes[is_valid].tolist()}

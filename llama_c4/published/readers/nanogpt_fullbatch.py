@@ -23,7 +23,7 @@ from llama_c4.published.readers.foreign_run import UNKNOWN_STATE, ForeignRun, ke
 from llama_c4.published.readers.nanogpt_dynamics import read_dynamics
 
 _SETTINGS = {"seed": "runtime.seed", "vocab_size": "model.vocab_size", "batch_tokens": "training.batch_tokens"}
-_NOT_RECIPE = (
+_METADATA_PATTERNS = (
     *("out_dir", "*_glob", "*_every", "val_at_start", "canon_mask", "save_final", "compile", "train_eval_tokens"),
     *("ckpt_*", "resume", "stop_after_steps", "partial_*", "halt_*", "dyn", "dyn_*"),
 )
@@ -37,7 +37,7 @@ _ARCHITECTURE = {
     "yarn_short_chain": "1,3,5",
     "yarn_long_chain": "3,7,11",
 }
-"""Settings that change the forward pass but not necessarily the weight shapes → their values in `model=speedrun`."""
+"""The `model=speedrun` values of settings that change the forward pass, possibly without changing weight shapes."""
 _EVALUATIONS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
 
@@ -59,7 +59,7 @@ def check_architecture(files: RunFiles) -> None:
 
 
 def read(files: RunFiles) -> ForeignRun:
-    """Translate a run. Learning rates are those of the matrices, `anvil_lr` · `lr_mul`."""
+    """Translate a run. The reported learning rate is the weight matrices' rate, `anvil_lr` · `lr_mul`."""
     config, rows = files.config, files.metrics
     empty = Row({}, "", files.errors)
     start = next((row for row in reversed(rows) if row.values.get("event") in _ATTEMPT_EVENTS), empty)
@@ -99,22 +99,22 @@ def _read_settings(files: RunFiles, batch_tokens: int | None) -> dict[str, Any]:
     config = dict(files.config.values)
     if not config:
         return {}
-    if config.get("mode") == "full":  # the writer ignores both settings in this mode
+    if config.get("mode") == "full":  # nanogpt-fullbatch ignores both settings in this mode
         config |= {"batch_tokens": batch_tokens, "minibatch_source": "fixed"}
     unused = ("dataset_tokens",) if config.get("minibatch_source") == "stream" else ()
-    settings = rename_settings(config, _SETTINGS, not_recipe=(*_NOT_RECIPE, *unused))
-    # The folder of the validation files identifies the corpus, wherever a machine keeps it.
+    settings = rename_settings(config, _SETTINGS, not_recipe=(*_METADATA_PATTERNS, *unused))
+    # Identify the corpus by the name of the validation files' folder, since the full path differs between machines.
     corpus = str(config.get("val_glob", "")).rpartition("/")[0].rpartition("/")[2]
     return settings | {"data.name": corpus or "unknown"}
 
 
 def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | None) -> Iterator[dict[str, Any]]:
-    elapsed = earlier_attempts = training_seconds = 0.0
+    elapsed = earlier_attempts_seconds = training_seconds = 0.0
     timed_steps, resumed_step = 0, None
     for row in rows:
         event, step = row.values.get("event"), row.integer("step")
         if event in _ATTEMPT_EVENTS:
-            earlier_attempts = elapsed
+            earlier_attempts_seconds = elapsed
         if event == "partial_resume":
             resumed_step = step
         if event is not None or step is None:
@@ -123,7 +123,7 @@ def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | No
         if base_lr is not None and (ratio := row.number("lr_mul")) is not None:
             fields["lr"] = base_lr * ratio
         if (attempt_seconds := row.number("elapsed")) is not None:
-            fields["elapsed_seconds"] = elapsed = earlier_attempts + attempt_seconds
+            fields["elapsed_seconds"] = elapsed = earlier_attempts_seconds + attempt_seconds
         if seconds := (row.number("t_grad") or 0) + (row.number("t_opt") or 0):
             # A step that resumed midway was timed only in part, which would overstate its throughput.
             if batch_tokens and step != resumed_step:

@@ -29,7 +29,7 @@ _SETTINGS = {
     "data.dataset": "data.name",
     "decentralized.num_models": "topology.num_workers",
 }
-_NOT_RECIPE = (
+_METADATA_PATTERNS = (
     *("runtime.output_dir", "runtime.cpu_threads", "training.checkpoint_*", "training.save_*", "training.log_every"),
     *("data.tokenize_batch_size", "data.prepare_train_tokens"),
 )
@@ -61,12 +61,12 @@ def read(files: RunFiles) -> ForeignRun:
     error = str(status.values.get("error", ""))
     state = "finished" if final else UNKNOWN_STATE
     if not final and status.values.get("status") in ("interrupted", "failed"):
-        # The writer raises on a non-finite loss or gradient before it logs the value.
+        # tiny-llm raises on a non-finite loss or gradient before it logs the value.
         state = "diverged" if "nonfinite" in error.replace("-", "") else status.values["status"]
-    # The writer's wall-clock time covers only the last attempt.
+    # tiny-llm's wall-clock time covers only the time since the last resume.
     was_resumed = (files.folder / "environment-resume.json").exists()
     return ForeignRun(
-        settings=rename_settings(config.values, _SETTINGS, not_recipe=_NOT_RECIPE),
+        settings=rename_settings(config.values, _SETTINGS, not_recipe=_METADATA_PATTERNS),
         records=records,
         state=state,
         message="; ".join(filter(None, ("written by tiny-llm", error))),

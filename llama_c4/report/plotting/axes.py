@@ -50,15 +50,15 @@ class CurvePainter:
 
     def draw(self, series: Series) -> None:
         """Draw a curve, and mark the values that the axis cannot show."""
-        layer, measured = series.layer, series.curve
-        visible = measured.mask_undrawable(log=self.log).downsample(self.max_points)
+        layer, curve = series.layer, series.curve
+        visible = curve.mask_undrawable(log=self.log).downsample(self.max_points)
         if series.band is not None:
             self._draw_band(series.band, layer)
         if layer.marker_size:
             self._draw_markers(visible, layer)
         else:
             self._draw_line(visible, layer)
-        self._mark_undrawable(measured, shaded=not layer.marker_size)
+        self._mark_undrawable(curve, shaded=not layer.marker_size)
 
     def draw_lower_bound(self, height: float, label: str) -> None:
         """Draw a lower bound of the curves, unless that would squeeze them into less than half of the y axis."""
@@ -84,12 +84,12 @@ class CurvePainter:
             fontsize="small",
         )
 
-    def _draw_band(self, spread: Band, layer: Layer) -> None:
+    def _draw_band(self, full_band: Band, layer: Layer) -> None:
         """Draw the variation across seeds: a band around a line, or error bars on markers."""
         if layer.marker_size:
-            self.axes.vlines(spread.x, spread.low, spread.high, color=self.colour, linewidth=self.scale)
+            self.axes.vlines(full_band.x, full_band.low, full_band.high, color=self.colour, linewidth=self.scale)
             return
-        band = spread.downsample(self.max_points)
+        band = full_band.downsample(self.max_points)
         self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=SPREAD_ALPHA, linewidth=0)
 
     def _draw_line(self, visible: Curve, layer: Layer) -> None:
@@ -113,13 +113,13 @@ class CurvePainter:
         )
         points.set(alpha=layer.alpha)
 
-    def _mark_undrawable(self, measured: Curve, *, shaded: bool) -> None:
+    def _mark_undrawable(self, curve: Curve, *, shaded: bool) -> None:
         step = _MARK_STEP * (self.style_index % NUM_HUES)
-        for first, last in measured.find_nonfinite_ranges():
+        for first, last in curve.find_nonfinite_ranges():
             if shaded:
                 self.axes.axvspan(first, last, color=self.colour, alpha=0.15, linewidth=0)
             self._draw_marks([first, last], _NONFINITE_HEIGHT - step, "x")
-        for first, last in measured.find_nonpositive_ranges() if self.log else ():
+        for first, last in curve.find_nonpositive_ranges() if self.log else ():
             self._draw_marks([first, last], _ZERO_HEIGHT + step, "v")
 
     def _draw_marks(self, x: list[float], height: float, marker: str) -> None:

@@ -11,7 +11,7 @@ from llama_c4.report.plotting.spec import Layer, Plot
 from llama_c4.results.run_summary import RunSummary
 
 MAX_WORKERS = 16
-"""Maximum number of packed workers to plot; more curves would be unreadable."""
+"""Maximum number of packed workers (simulated decentralized training) to plot; more curves would be unreadable."""
 
 
 def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
@@ -45,7 +45,7 @@ _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
 
 def _build_gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
-    """Build a layer for the mixing strength γ, if it ever differs from 1."""
+    """Build a layer for the gossip mixing strength γ, if it ever differs from 1."""
     is_adaptive = any(record.get("mixing_gamma", 1) != 1 for record in run.of_kind("train"))
     return (Layer("train", "mixing_gamma", width=1.8, alpha=1.0),) if is_adaptive else ()
 

@@ -22,7 +22,7 @@ MIN_CI_DF = 4
 
 @dataclass(frozen=True)
 class Curve:
-    """A metric as a function of the number of targets consumed.
+    """A metric as a function of the number of targets (predicted tokens) consumed.
 
     Attributes:
         x: Targets consumed, ascending, [n].
@@ -54,8 +54,8 @@ class Curve:
         if len(self.x) <= max_points:
             return self
         buckets = np.array_split(np.arange(len(self.x)), max_points // 3)
-        kept = np.unique(np.concatenate([self._select_extremes(bucket) for bucket in buckets]))
-        return Curve(self.x[kept], self.y[kept])
+        indices = np.unique(np.concatenate([self._select_extremes(bucket) for bucket in buckets]))
+        return Curve(self.x[indices], self.y[indices])
 
     def _select_extremes(self, bucket: NDArray[np.intp]) -> NDArray[np.intp]:
         is_nan = np.isnan(self.y[bucket])
@@ -81,7 +81,7 @@ class Band:
     is_interval: bool = False
 
     def downsample(self, max_points: int = MAX_POINTS) -> Band:
-        """Reduce to at most `max_points`, each of which spans the full extent of its bucket."""
+        """Reduce to at most `max_points`, keeping the minimum of `low` and the maximum of `high` in each bucket."""
         if len(self.x) <= max_points:
             return self
         starts = np.linspace(0, len(self.x), max_points, endpoint=False).astype(np.intp)
@@ -90,11 +90,11 @@ class Band:
 
 
 def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
-    """Compute pointwise 95% CIs of the mean loss of each group of curves (the seeds of one recipe).
+    """Compute pointwise 95% CIs of the mean loss of each group of curves (runs that differ only in their seeds).
 
-    At each x, a group within `NEAR` of the lowest mean uses the larger of its sample variance and the pooled variance
-    of these groups, and has no band if the pool has fewer than `MIN_CI_DF` degrees of freedom. Other groups use their
-    sample variance.
+    At each x, the variance is pooled over the groups within `NEAR_BEST_MARGIN` of the lowest mean. Each of these groups
+    uses the larger of the pooled variance and its sample variance, and gets no band where the pooled variance has fewer
+    than `MIN_CI_DF` degrees of freedom. All other groups use their sample variance.
     """
     replicated = [_align_curves(group) for group in groups if len(group) > 1]
     x = np.unique(np.concatenate([x for x, _ in replicated])) if replicated else np.empty(0)
@@ -120,7 +120,7 @@ def _compute_ci_band(group_x: Points, y: Points, x: Points, lowest: Points, squa
     is_near = mean <= lowest[indices] + NEAR
     df = np.where(is_near, pooled_df[indices], len(y) - 1)
     variance = np.where(is_near, squares[indices], y.var(axis=0) * len(y)) / df
-    # As in `moderate`: pooling must not hide an unstable recipe.
+    # As in `seed_variance.moderate`: pooling must not hide an unstable recipe.
     variance, df = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(df, PRIOR_DF + len(y) - 1)
     half_width = np.sqrt(variance / len(y))
     for value in np.unique(df):

@@ -83,7 +83,8 @@ DYNAMICS_PLOTS = (
         "Gradient noise scale",
         "targets",
         "B_simple: the batch size at which the noise and the gradient have equal norms; missing where noise hides the "
-        "gradient. The fixed-set value applies to training on that set, the others to fresh data. Log axis.",
+        "gradient. The fixed-set value applies to training on a fixed subset of the data; the other curves apply to "
+        "training on fresh data. Log axis.",
         (
             Layer(DYNAMICS, "gns/b_simple", width=0.9, alpha=0.5, label="per update"),
             Layer(DYNAMICS, "gns/b_simple_average", width=1.8, label="moving average"),
@@ -108,7 +109,7 @@ DYNAMICS_PLOTS = (
         "line_probe",
         "Loss along the update",
         "loss change (nats per target)",
-        "On the probe set, from the weights before an update (0) through those after it (1) and beyond.",
+        "Measured on a fixed data sample (probe set). 0 is the weights before an update, and 1 the weights after it.",
         (),
         x_label="fraction of the update",
         build_curves=_build_line_probe_curves,
@@ -118,7 +119,7 @@ DYNAMICS_PLOTS = (
         "eigenvalues",
         "Extreme eigenvalues of the Hessian",
         "eigenvalue",
-        "On a probe set.",
+        "Measured on a fixed data sample (probe set).",
         (
             Layer(DYNAMICS, "extremes/top_1", marker_size=7, label="largest"),
             Layer(DYNAMICS, "extremes/bottom_1", marker_size=7, label="smallest"),
@@ -173,7 +174,7 @@ DYNAMICS_PLOTS = (
         "update_energy_rank",
         "Effective rank of the update, as published",
         "effective rank of σ²",
-        "exp of the entropy of the squared singular values, averaged over the matrices of a bank. Not comparable with "
+        "exp of the entropy of the squared singular values, averaged over each stack of matrices. Not comparable with "
         "the effective rank of the singular values themselves, which is larger.",
         (),
         from_zero=True,

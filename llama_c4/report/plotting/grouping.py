@@ -15,7 +15,7 @@ from llama_c4.results.labels import build_run_labels, disambiguate, shorten_name
 from llama_c4.results.run_summary import SEED, RunSummary
 
 MAX_LINES = 12
-"""Number of lines to plot if there are more recipes than line styles."""
+"""Number of lines to plot if there are more recipes (configurations apart from their seeds) than line styles."""
 
 
 @dataclass(frozen=True)

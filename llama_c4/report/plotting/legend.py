@@ -53,9 +53,9 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     for marker, meaning in plot.undrawable_marks(lines):
         handles.append(Line2D([], [], color=LIGHT["ink"], marker=marker, markersize=8 * scale, linestyle="none"))
         labels.append(meaning)
-    if spread := plot.describe_bands(lines):
+    if band_description := plot.describe_bands(lines):
         handles.append(Patch(color=LIGHT["muted"], alpha=SPREAD_ALPHA, linewidth=0))
-        labels.append(spread)
+        labels.append(band_description)
     columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
     legend = figure.legend(handles, labels, loc="lower center", ncols=columns, fontsize="small", frameon=False)
     for text in legend.get_texts():

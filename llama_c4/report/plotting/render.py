@@ -45,7 +45,7 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
     """Render a standalone figure of one or more runs, with a legend. The output is deterministic.
 
     Args:
-        runs: Their order determines the colours.
+        runs: The runs to plot. Their order determines the colours.
         file_format: `png` is 1200 pixels wide with a title, for slides. `svg` and `pdf` are one paper column wide, with
             selectable text and embedded fonts.
     """
@@ -94,7 +94,7 @@ def render_svg(plot: Plot, runs: Sequence[RunSummary], layout: Layout) -> Markup
 def render_custom_svg(
     name: str, draw: Callable[[Axes, Mapping[str, str]], None], layout: Layout, *, titles: Mapping[str, str]
 ) -> Markup:
-    """Render a custom figure as an inline SVG element, like `svg`.
+    """Render a custom figure as an inline SVG element, like `render_svg`.
 
     Args:
         name: A name that is unique within the page, made of letters, digits and hyphens.
@@ -167,10 +167,10 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     for series in all_series:
         painter.style_index = series.style_index
         painter.draw(series)
-    for level in filter(None, (plot.reference_line(run) for line in lines for run in line.runs)):
-        painter.draw_reference_line(*level)
-    for floor in plot.find_lower_bounds(lines):
-        painter.draw_lower_bound(*floor)
+    for reference_line in filter(None, (plot.reference_line(run) for line in lines for run in line.runs)):
+        painter.draw_reference_line(*reference_line)
+    for lower_bound in plot.find_lower_bounds(lines):
+        painter.draw_lower_bound(*lower_bound)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
     budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
     has_wide_range = bool(budgets) and max(budgets) > MAX_LINEAR_BUDGET_RATIO * min(budgets)

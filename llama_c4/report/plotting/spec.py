@@ -26,6 +26,7 @@ class Layout:
 
 
 TARGETS = "prediction targets consumed"
+"""The default x label. A target is a predicted token."""
 
 WIDE = Layout("wide", 600, 350, 13)
 NARROW = Layout("narrow", 350, 270, 12)
@@ -87,8 +88,8 @@ class Plot:
         from_zero: Whether the y axis starts at 0.
         start_fraction: Initial fraction of the training budget to omit.
         reference_line: Returns the height and label of a run's horizontal reference line, or None.
-        lower_bound: Returns the height and label of a lower bound for the run's corpus, or None. It is drawn only if
-            all runs share the corpus and it is close to the curves.
+        lower_bound: Returns the height and label of the lowest achievable loss on the run's corpus, or None. The line
+            is drawn only if all runs use the same corpus and the bound is close to the curves.
         build_layers: Returns additional layers that depend on the run.
         is_optional: Whether to omit the figure if no run has data for it.
         build_curves: Returns curves whose x axis is not targets, oldest first. A figure of several runs shows only the
@@ -116,8 +117,8 @@ class Plot:
             return self.build_curves(run)
         start = self.start_fraction * (run.total_targets or 0)
         layers = (*self.layers, *self.build_layers(run))
-        measured = ((layer, trim_start(extract_curve(run, layer.kind, layer.field), start)) for layer in layers)
-        return [(layer, points) for layer, points in measured if len(points.x)]
+        curves = ((layer, trim_start(extract_curve(run, layer.kind, layer.field), start)) for layer in layers)
+        return [(layer, points) for layer, points in curves if len(points.x)]
 
     def build_series(self, lines: Sequence[Line]) -> list[Series]:
         """Build the figure's series, with one style per line or, for a single run, per quantity."""
@@ -129,18 +130,20 @@ class Plot:
         if self.build_curves is not None:
             runs = [(index, run) for index, line in enumerate(lines) for run in line.runs]
             return [Series(index, *item) for index, run in runs for item in self.curves(run)[-1:]]
-        measured = [
+        layer_groups = [
             (index, *layer_curves)
             for index, line in enumerate(lines)
             for layer_curves in self._group_curves_by_layer(line)
         ]
-        series = [Series(index, layer, *average_curves(curves)) for index, layer, curves in measured]
-        if any(layer.field != "loss" for _, layer, _ in measured):
+        series = [Series(index, layer, *average_curves(curves)) for index, layer, curves in layer_groups]
+        if any(layer.field != "loss" for _, layer, _ in layer_groups):
             return series
         bands: dict[int, Band | None] = {}
-        for kind in {layer.kind for _, layer, _ in measured}:
-            positions = [position for position, (_, layer, _) in enumerate(measured) if layer.kind == kind]
-            bands |= zip(positions, compute_ci_bands([measured[position][2] for position in positions]), strict=True)
+        for kind in {layer.kind for _, layer, _ in layer_groups}:
+            positions = [position for position, (_, layer, _) in enumerate(layer_groups) if layer.kind == kind]
+            bands |= zip(
+                positions, compute_ci_bands([layer_groups[position][2] for position in positions]), strict=True
+            )
         return (
             [replace(item, band=bands[position]) for position, item in enumerate(series)]
             if any(bands.values())
@@ -173,10 +176,10 @@ class Plot:
         return [layer for name, layer in layers.items() if name]
 
     def undrawable_marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
-        """List (matplotlib marker, meaning) for each kind of value in these runs that the axis cannot show."""
-        measured = [series.curve for series in self.build_series(lines)]
-        marks = [("x", "NaN or infinite")] if any(points.find_nonfinite_ranges() for points in measured) else []
-        has_zero = self.log and any(points.find_nonpositive_ranges() for points in measured)
+        """List (matplotlib marker, meaning) for each kind of value that occurs but that the y axis cannot show."""
+        curves = [series.curve for series in self.build_series(lines)]
+        marks = [("x", "NaN or infinite")] if any(points.find_nonfinite_ranges() for points in curves) else []
+        has_zero = self.log and any(points.find_nonpositive_ranges() for points in curves)
         return marks + ([("v", "zero or negative")] if has_zero else [])
 
     def describe_bands(self, lines: Sequence[Line]) -> str:

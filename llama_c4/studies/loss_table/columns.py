@@ -1,4 +1,7 @@
-"""Determine which columns of a loss table hold the loss, seed, status, recipe and hyperparameters."""
+"""Determine which columns of a loss table hold the loss, seed, status, recipe and hyperparameters.
+
+A recipe is a configuration apart from its seeds.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from llama_c4.results.labels import is_recipe_key
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.run_table import HEADINGS
 
-# Patterns match normalized names. In a tuple, the first pattern that matches any column decides.
+# Patterns match normalized names. A tuple lists patterns by priority: the first that matches any column is used.
 _VALIDATION_LOSS = r"(final )?(val|valid|validation|eval) (loss|bpb)|loss (val|valid|validation|eval)"
 _LOSS = ("loss", "final validation loss", "final loss", _VALIDATION_LOSS, r"(.+ )?loss( .+)?")
 _SEED = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ seed|random state")
@@ -32,9 +35,9 @@ class Columns:
     Attributes:
         header: All column names.
         count: Number of seeds, in a table of means.
-        recipe: The columns of `--recipe-column`, or else the column `recipe`.
+        recipe: The columns named by `--recipe-column`, or else the column `recipe`.
         name: Run name.
-        over: The hyperparameter of `--over`.
+        over: The hyperparameter named by `--over`.
         settings: Other columns that may be hyperparameters.
         is_native: Whether `llama-c4 runs` or `llama-c4 export` wrote the table.
     """
@@ -124,7 +127,8 @@ def find_columns(
     )
     warnings = []
     if loss is None:
-        # Keras and Hugging Face's Trainer call the training loss `loss`; next to `recipe` it is our own format's loss.
+        # In Keras and Hugging Face's Trainer, `loss` is the training loss, so prefer a validation column. A `recipe`
+        # column indicates our own format, in which `loss` is the final loss.
         has_training_loss = find_unassigned(_VALIDATION_LOSS) and "recipe" not in names
         patterns = _LOSS[1:] if has_training_loss else _LOSS
         candidates = (

@@ -13,7 +13,7 @@ class TableOptions:
     """Column names and the size limit of a loss table. Columns that are not named are detected.
 
     Attributes:
-        recipe_column: Columns whose values together identify a recipe.
+        recipe_column: Columns whose values together identify a recipe (a configuration apart from its seeds).
         max_table_runs: Largest number of runs. A row that holds a mean counts as its number of seeds.
     """
 

@@ -38,7 +38,7 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
     """Read the non-empty rows of a file or pipe, with whitespace and Unicode normalized.
 
     Args:
-        is_column: Recognizes column names. The line and delimiter that give the most such names define the header.
+        is_column: Returns True for a known column name. The header is the line with the most known names.
         max_rows: Limit on the rows below the header. Reading stops as soon as it is exceeded.
 
     Returns:
@@ -48,14 +48,18 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
         DataError: The file is unreadable, empty, malformed or too large.
     """
     lines = _read_lines(path)
-    start = list(islice(lines, _HEADER_SEARCH_LINES))
-    first = next((line.strip() for line in start if line.strip() and not line.startswith(("#", "//", "```"))), "")
-    if first.startswith(("{", "[{")) or first == "[":
-        numbered = ((number, line) for number, line in enumerate(chain(start, lines), 1) if line.strip())
+    leading_lines = list(islice(lines, _HEADER_SEARCH_LINES))
+    first_line = next(
+        (line.strip() for line in leading_lines if line.strip() and not line.startswith(("#", "//", "```"))), ""
+    )
+    if first_line.startswith(("{", "[{")) or first_line == "[":
+        numbered = ((number, line) for number, line in enumerate(chain(leading_lines, lines), 1) if line.strip())
         return [], *_parse_json_lines(path, _collect_up_to(numbered, max_rows, path))
-    index, delimiter = _find_header(path, start, is_column)
-    above = [Row(number, [_clean(line)]) for number, line in enumerate(start[:index], 1) if line.strip(",; \t\n")]
-    rows = _split(path, chain(start[index:], lines), delimiter, offset=index)
+    index, delimiter = _find_header(path, leading_lines, is_column)
+    above = [
+        Row(number, [_clean(line)]) for number, line in enumerate(leading_lines[:index], 1) if line.strip(",; \t\n")
+    ]
+    rows = _split(path, chain(leading_lines[index:], lines), delimiter, offset=index)
     if delimiter == _ALIGNED:
         has_name_lines = bool(above) and above[-1].cells == ["run"]
         rows = _complete_aligned_rows(chain([above.pop()] if has_name_lines else [], rows), has_name_lines)
@@ -73,12 +77,12 @@ def build_size_error(location: object, limit: int) -> DataError:
 
 
 def _collect_up_to(rows: Iterable[T], limit: int, path: Path) -> list[T]:
-    kept: list[T] = []
+    collected: list[T] = []
     for row in rows:
-        if len(kept) == limit:
+        if len(collected) == limit:
             raise build_size_error(path, limit)
-        kept.append(row)
-    return kept
+        collected.append(row)
+    return collected
 
 
 def _read_lines(path: Path) -> Iterator[str]:
@@ -122,7 +126,7 @@ def _split(path: Path, lines: Iterable[str], delimiter: str, *, offset: int = 0)
             if line.strip("|-: \t\n"):  # not a Markdown rule
                 yield Row(number, re.split(r"(?<!\\)\|" if delimiter == "|" else " {2,}", line.strip()))
         return
-    # An unclosed quote swallows all later rows. It then swallows this sentinel too, which reveals it.
+    # An unclosed quote swallows all later rows. To detect that, append a sentinel row and check that it stays separate.
     reader = csv.reader(chain(lines, ["\0"]), delimiter=delimiter, skipinitialspace=True)
     number = offset + 1
     try:

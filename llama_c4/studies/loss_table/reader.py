@@ -19,11 +19,12 @@ from llama_c4.studies.study import LossTable, PairingKey
 def read_table(path: Path, options: TableOptions | None = None, *, over: str | None = None) -> LossTable:
     """Read a table with one row per run, or one mean per recipe with its number of `seeds` and optional `sd`.
 
-    Every non-empty row is either used or named in the result's warnings.
+    A recipe is a configuration apart from its seeds. Every non-empty row is either used or listed in the result's
+    warnings.
 
     Args:
         options: Column names and the size limit.
-        over: A hyperparameter. If it is a column, recipe names include it as `over=VALUE`.
+        over: The swept hyperparameter. If the table has such a column, recipe names include it as `over=VALUE`.
 
     Raises:
         DataError: The table is malformed, ambiguous or too large, or has no completed run.
@@ -42,16 +43,18 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         )
     if columns.is_native:
         _check_one_corpus(path, rows, columns)
-    recipes, seeds, inferred = identify_runs(path, rows, columns, over=over, is_explicit=bool(options.recipe_column))
+    recipes, seeds, grouping_warnings = identify_runs(
+        path, rows, columns, over=over, is_explicit=bool(options.recipe_column)
+    )
 
     losses: dict[str, dict[PairingKey, float]] = {}
-    deviations: dict[str, tuple[float, float, int]] = {}
+    summaries: dict[str, tuple[float, float, int]] = {}
     first_lines: dict[tuple[str, str], int] = {}
     num_runs = 0
     for row, recipe, seed, loss in zip(rows, recipes, seeds, values, strict=True):
         location = f"{path}, line {row.line}"
-        if (first := first_lines.setdefault((recipe, seed), row.line)) != row.line:
-            repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first}"
+        if (first_line := first_lines.setdefault((recipe, seed), row.line)) != row.line:
+            repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first_line}"
             if not columns.is_native or options.recipe_column or "recipe" not in header.cells:
                 fix = "Remove one row" if seed or columns.count is not None else "Add a column `seed`"
                 raise DataError(
@@ -70,14 +73,14 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         # Unknown seeds get recipe-specific keys, so that they are never paired across recipes.
         losses.setdefault(recipe, {}).update({PairingKey(str(number), recipe): loss for number in range(1, count + 1)})
         if sd is not None:
-            deviations[recipe] = (loss, sd, count)
+            summaries[recipe] = (loss, sd, count)
     return LossTable(
         losses,
         measured=path.name,
-        noise=pool_reported_sds(deviations.values()),
-        deviations={recipe: sd for recipe, (_, sd, _) in deviations.items()},
+        noise=pool_reported_sds(summaries.values()),
+        deviations={recipe: sd for recipe, (_, sd, _) in summaries.items()},
         is_mean=columns.count is not None,
-        warnings=[*warnings, *skipped, *inferred],
+        warnings=[*warnings, *skipped, *grouping_warnings],
     )
 
 

@@ -1,4 +1,7 @@
-"""Derive the recipe and seed of each run in a loss table, comparing numbers by value."""
+"""Derive the recipe (configuration apart from the seed) and the seed of each run in a loss table.
+
+Numbers are compared by value, so `lr=4e-3` and `lr=0.004` are the same recipe.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def identify_runs(
 
     Args:
         over: A hyperparameter that recipe names must spell as `over=VALUE`.
-        is_explicit: Whether the user chose the recipe columns, so that no others may be added.
+        is_explicit: Whether the user chose the recipe columns, in which case no other columns are added.
 
     Returns:
         Recipe names, seeds (empty if the table has none), and warnings about inferred groupings.
@@ -51,9 +54,9 @@ def identify_runs(
     values = {index: read_column(rows, index, header[index], has_decimal_comma) for index in used if index is not None}
     names, seeds = _read_names_and_seeds(rows, columns, values)
     varying = [index for index in columns.settings if len(set(values[index])) > 1]
-    # Tables that `runs` prints have the names but only a few settings; runs.jsonl has every setting that differs.
-    is_printed = columns.is_native and columns.name is not None and "final loss" in header
-    has_all_settings = columns.is_native and not is_printed
+    # The terminal table of `llama-c4 runs` has run names but few settings; runs.jsonl has every setting that differs.
+    is_terminal_table = columns.is_native and columns.name is not None and "final loss" in header
+    has_all_settings = columns.is_native and not is_terminal_table
 
     def build_labels(indices: Sequence[int], *, with_names: bool = False) -> list[str]:
         labels = names if with_names else [""] * len(rows)
@@ -66,31 +69,40 @@ def identify_runs(
 
     warnings = []
     recipes = build_labels(columns.recipe)
-    if is_printed:
+    if is_terminal_table:
         recipes = build_labels(varying, with_names=True)
         warnings.append("recipes are inferred from run names; for exact ones, use `llama-c4 runs > runs.tsv`")
     elif is_explicit or (columns.recipe and len(set(zip(recipes, seeds, strict=True))) == len(rows)):
-        mixed = [i for i in varying if _varies_within_groups(values[i], recipes) and len(set(values[i])) < len(rows)]
-        if mixed:
-            formatted = ", ".join(repr(header[index]) for index in mixed)
+        inconsistent_columns = [
+            i for i in varying if _varies_within_groups(values[i], recipes) and len(set(values[i])) < len(rows)
+        ]
+        if inconsistent_columns:
+            formatted = ", ".join(repr(header[index]) for index in inconsistent_columns)
             warnings.append(f"runs of one recipe differ in {formatted}; {_SEPARATE_HINT}")
     else:
-        added = [index for index in varying if _varies_within_groups(values[index], recipes) or not columns.recipe]
-        for index in added:
+        added_columns = [
+            index for index in varying if _varies_within_groups(values[index], recipes) or not columns.recipe
+        ]
+        for index in added_columns:
             is_known = index == columns.over or find_config_key(header[index])
             if not is_known and 1 < len(set(seeds)) < len(rows) == len(set(values[index])):
                 raise DataError(
                     f"{path}: column {header[index]!r} differs in every run, so it may be a result rather than a "
                     "hyperparameter. Name the columns that define a recipe with --recipe-column NAME[,NAME...]."
                 )
-        if len(added) > MAX_LABEL_KEYS:
-            added = _drop_implied(added, columns, values)
-        chosen = [*columns.recipe, *added]
+        if len(added_columns) > MAX_LABEL_KEYS:
+            added_columns = _drop_implied(added_columns, columns, values)
+        chosen = [*columns.recipe, *added_columns]
         recipes = build_labels(chosen)
-        inferred = [index for index in added if index != columns.over]
-        are_ids = bool(added) and len(set(names)) == len(rows)
-        if columns.name is not None and not has_all_settings and not are_ids and _varies_within_groups(names, recipes):
-            if added and len(set(zip(recipes, seeds, strict=True))) == len(rows):
+        inferred = [index for index in added_columns if index != columns.over]
+        names_are_ids = bool(added_columns) and len(set(names)) == len(rows)
+        if (
+            columns.name is not None
+            and not has_all_settings
+            and not names_are_ids
+            and _varies_within_groups(names, recipes)
+        ):
+            if added_columns and len(set(zip(recipes, seeds, strict=True))) == len(rows):
                 warnings.append(f"runs of one recipe differ in {header[columns.name]!r}; {_SEPARATE_HINT}")
             else:
                 recipes = build_labels(chosen, with_names=True)
@@ -111,7 +123,7 @@ def identify_runs(
 
 
 def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]) -> list[str]:
-    """Warn about unequal training lengths, and about metric-like names (grad_acc, z_loss) with few values."""
+    """Warn about unequal training lengths, and about ignored columns (grad_acc, z_loss) that may be hyperparameters."""
     used = {*columns.recipe, *columns.settings, *columns.status, columns.over, columns.name}
     used |= {columns.loss, columns.seed, columns.data_seed}
     suspects, warnings = [], []
@@ -130,7 +142,11 @@ def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]
 
 
 def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str]) -> list[str]:
-    """Warn where names such as 2.1 and 2.10 were merged, and separate them in place if they share a seed."""
+    """Warn about names such as 2.1 and 2.10, which are equal as numbers but may be different versions.
+
+    If runs under the two spellings share a seed, they cannot be one recipe, so `recipes` is edited in place to separate
+    them.
+    """
     positions = defaultdict(list)
     for position, recipe in enumerate(recipes):
         positions[recipe].append(position)
@@ -149,7 +165,7 @@ def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str
 
 
 def normalize_number(text: str, has_decimal_comma: bool) -> str:
-    """Remove thousands separators and a fraction of zeros, and use a decimal point. Other text is unchanged."""
+    """Remove thousands separators and a trailing `.0`, and use a decimal point. Other text is unchanged."""
     if re.fullmatch(rf"[1-9]\d{{0,2}}([ {'.' if has_decimal_comma else ','}]\d{{3}})+", text):
         return re.sub(r"\D", "", text)
     if parse_number(text) is None:
@@ -158,8 +174,8 @@ def normalize_number(text: str, has_decimal_comma: bool) -> str:
 
 
 def read_column(rows: list[Row], index: int, name: str, has_decimal_comma: bool) -> list[str]:
-    """Read the cells of a column, with one spelling per value."""
-    # Runs that predate a setting have an empty cell.
+    """Read the cells of a column, normalizing equal values to the same spelling."""
+    # Runs from before a setting was introduced have an empty cell, which stands for the setting's legacy default.
     default = format_cell(added_settings().get(find_config_key(name) or ""))
     cells = [row.cells[index] or default for row in rows]
     integer_part = r"\d+" if has_decimal_comma else "0"
@@ -197,20 +213,20 @@ def _read_names_and_seeds(
 
 
 def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> list[int]:
-    """Shorten recipe names by dropping columns that others determine, such as the defaults of each optimizer."""
-    kept = []
+    """Shorten recipe names by dropping columns that other columns determine, such as each optimizer's defaults."""
+    independent = []
     groups: list[tuple[str, ...]] = [()] * len(values[indices[0]])
     for index in sorted(indices, key=lambda index: not columns.header[index].endswith("name")):
-        if index == columns.over:  # must not imply other columns: that would hide a confounder
-            kept.append(index)
+        if index == columns.over:  # never drop a column because it varies with `over`: that would hide a confounder
+            independent.append(index)
         elif _varies_within_groups(values[index], groups):
-            kept.append(index)
+            independent.append(index)
             groups = [(*group, value) for group, value in zip(groups, values[index], strict=True)]
-    return kept
+    return independent
 
 
 def _choose_prefix(index: int, indices: Sequence[int], header: list[str], values: list[str]) -> str:
-    """Return what precedes a column's values in recipe names: `lr=` for optim.lr, nothing for names."""
+    """Return the prefix of a column's values in recipe names: `lr=` for optim.lr, and none for a column of names."""
     short = header[index].rpartition(".")[2]
     is_ambiguous = sum(header[other].rpartition(".")[2] == short for other in indices) > 1
     is_text = all(value not in ("", "true", "false") and parse_number(value) is None for value in set(values))
@@ -229,7 +245,7 @@ def _append_setting(label: str, prefix: str, value: str, over: str | None) -> st
 
 
 def _expand_key(label: str, over: str | None) -> str:
-    """Replace `lr=` by `optim.lr=` if the latter is the requested config key."""
+    """Expand a short key in a label, such as `lr=`, to the full config key `over`, such as `optim.lr=`."""
     if over is None or not find_config_key(over) or f"{over}=" in label:
         return label
     return re.sub(rf"(?<![^ ,]){re.escape(over.rpartition('.')[2])}=", lambda _: f"{over}=", label)

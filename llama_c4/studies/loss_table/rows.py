@@ -41,7 +41,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
     """Select the rows that hold a final loss or a diverged run.
 
     Returns:
-        These rows, their losses (NaN for a diverged run), and warnings that name all other rows.
+        The selected rows, their losses (NaN for a diverged run), and warnings that name all other rows.
 
     Raises:
         DataError: A row has the wrong number of cells, or its loss is not a number.
@@ -51,8 +51,9 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
     skipped: dict[str, list[Row]] = defaultdict(list)
     complete = []
     for row in rows:
-        is_numbered = len(row.cells) == len(header) and 0 in (*columns.recipe, columns.name)  # a name such as #360
-        is_comment = re.match(r"#(?!\d)" if is_numbered else "#", row.cells[0])
+        # A run name such as #360 in the first column is not a comment.
+        may_start_with_name = len(row.cells) == len(header) and 0 in (*columns.recipe, columns.name)
+        is_comment = re.match(r"#(?!\d)" if may_start_with_name else "#", row.cells[0])
         if is_comment or row.cells == header or (len(row.cells) == 1 < width):
             skipped["comment or repeated header"].append(row)
         elif len(row.cells) < width or any(row.cells[len(header) :]):
@@ -89,7 +90,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
 
 
 def list_rows(rows: list[Row], columns: Columns) -> str:
-    """List rows by line number, the first few also by recipe, seed and status."""
+    """Format rows for a warning: by line number, with the recipe, seed and status of the first few."""
     names = columns.recipe or ([columns.name] if columns.name is not None else columns.settings[:3])
     label_columns = [index for index in (*names, columns.seed, *columns.status) if index is not None]
     parts = []
@@ -141,30 +142,36 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
 
 
 def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
-    """Find the lines of summary rows, such as totals and means. A recipe with several seeds may be named `mean`."""
+    """Find the line numbers of summary rows, such as totals and means.
+
+    A label such as `mean` that occurs with several seeds is taken to be a recipe name, not a summary.
+    """
     if columns.is_native:
         return set()
-    labels = {0, *columns.recipe, columns.name or 0} - {columns.loss, columns.seed}
+    label_columns = {0, *columns.recipe, columns.name or 0} - {columns.loss, columns.seed}
     lines = set()
-    for index in labels:
+    for index in label_columns:
         counts = Counter(row.cells[index] for row in rows)
         keywords = {label for label in counts if _SUMMARY.fullmatch(normalize(label))}
         if sum(count for label, count in counts.items() if label not in keywords) > 1:
             lines |= {line for line, cells in rows if cells[index] in keywords and counts[cells[index]] == 1}
-    seed = columns.count if columns.seed is None else columns.seed
-    if seed is None:
+    seed_column = columns.count if columns.seed is None else columns.seed
+    if seed_column is None:
         return lines
-    if len({row.cells[seed] for row in rows}) == 1:  # with one seed, only its value identifies a summary
+    # If all rows have the same seed, a row is a summary only if its loss matches a statistic of the other losses.
+    if len({row.cells[seed_column] for row in rows}) == 1:
         losses = [loss for line, cells in rows if line not in lines and (loss := parse_number(cells[columns.loss]))]
         lines = {line for line, cells in rows if line in lines and _is_aggregate(cells[columns.loss], losses)}
-    are_numbered = any(parse_number(row.cells[seed]) is not None for row in rows)
+    has_numeric_seeds = any(parse_number(row.cells[seed_column]) is not None for row in rows)
     for line, cells in rows:
-        if cells[seed].lower() in EMPTY:
-            label = " ".join(cell for index, cell in enumerate(cells) if index in labels)
+        if cells[seed_column].lower() in EMPTY:
+            label = " ".join(cell for index, cell in enumerate(cells) if index in label_columns)
             is_summary = not label.strip() or _has_summary_keyword(label)
-        else:  # text among numbered seeds is a summary in any language
-            is_summary = _has_summary_keyword(cells[seed]) or (are_numbered and not re.search(r"\d", cells[seed]))
-            is_summary |= cells[seed].endswith("%")  # quantiles of pandas' describe()
+        else:  # if the seeds are numbers, any text in the seed column marks a summary, whatever its language
+            is_summary = _has_summary_keyword(cells[seed_column]) or (
+                has_numeric_seeds and not re.search(r"\d", cells[seed_column])
+            )
+            is_summary |= cells[seed_column].endswith("%")  # quantiles of pandas' describe()
         if is_summary:
             lines.add(line)
     return lines
@@ -176,8 +183,8 @@ def _is_aggregate(text: str, losses: list[float]) -> bool:
         return True
     tolerance = max(0.51 * rounding_step([value]), 1e-6)
     statistics = (fmean(losses), median(losses), min(losses), max(losses), sum(losses), len(losses))
-    is_spread = value <= max(losses) - min(losses)
-    return is_spread or any(abs(value - statistic) <= tolerance for statistic in statistics)
+    may_be_sd = value <= max(losses) - min(losses)
+    return may_be_sd or any(abs(value - statistic) <= tolerance for statistic in statistics)
 
 
 def _has_summary_keyword(text: str) -> bool:

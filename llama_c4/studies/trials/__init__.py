@@ -1,1 +1,1 @@
-"""Sequential tests of changes against a baseline (`llama-c4 trial`)."""
+"""Sequential tests of changes (variants of a configuration) against a baseline, for `llama-c4 trial`."""

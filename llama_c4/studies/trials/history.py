@@ -1,4 +1,4 @@
-"""The history of tested changes: `trials.json`, in the parent folder of the baseline and the changes.
+"""The history of tested changes (variants of a baseline), stored in `trials.json` in their common parent folder.
 
 Runs are identified by id, so folders may be moved, renamed or reused. The dataclass field names are JSON keys.
 """
@@ -28,8 +28,9 @@ class BaselineRecord:
     Attributes:
         baseline: The baseline's folder.
         runs: Ids of the baseline's runs.
-        asked: The `noise` and `freedom` arguments of `trial`; None if not given or infinite.
-        limits: The gain that is detected with about 50% power, in nats per target: with this rule, and with more runs.
+        asked: The `noise` and `freedom` arguments of `trial`. Each is None if it was not given or is infinite.
+        limits: Two loss improvements that are detected with about 50% power, in nats per token. The first is for this
+            rule, and the second for a rule with more runs.
     """
 
     baseline: str
@@ -63,15 +64,17 @@ class TrialHistory:
     changes: list[ChangeRecord] = field(default_factory=list)
 
     def find(self, baseline: set[str], change: set[str]) -> ChangeRecord | None:
-        """Find the record of a change and its baseline by their run ids. Either may have gained runs since."""
-        for tested in self.changes:
-            if baseline.issuperset(self.against[tested.against].runs) and change.issuperset(tested.losses):
-                return tested
+        """Find the record of a change and its baseline by their run ids. Both may have gained runs since it was
+        written.
+        """
+        for record in self.changes:
+            if baseline.issuperset(self.against[record.against].runs) and change.issuperset(record.losses):
+                return record
         return None
 
     def remaining_budget(self) -> tuple[int, float]:
-        """Return the number of changes and the family-wise error rate that are left for a new rule."""
-        baseline_indices = [tested.against for tested in self.changes]
+        """Return how many more changes may be tested, and how much of the family-wise error rate is unspent."""
+        baseline_indices = [record.against for record in self.changes]
         spent = math.fsum(
             baseline.rule.risk_spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
         )
@@ -80,7 +83,7 @@ class TrialHistory:
 
 @contextmanager
 def open_history(folder: Path) -> Iterator[TrialHistory]:
-    """Lock and read a folder's history, and save any changes if the block exits without an error.
+    """Lock and read a folder's history. Save it if it was modified and the `with` body raised no error.
 
     Raises:
         CheckpointError: The file is corrupt, or the folder cannot be locked.
@@ -88,17 +91,17 @@ def open_history(folder: Path) -> Iterator[TrialHistory]:
     with _wait_for_lock(folder):
         path = folder / HISTORY_FILE
         history = _read_history(path) if path.exists() else TrialHistory()
-        before = _history_to_json(history)
+        original = _history_to_json(history)
         yield history
-        if (after := _history_to_json(history)) != before:
-            write_json(path, after)
+        if (updated := _history_to_json(history)) != original:
+            write_json(path, updated)
 
 
 def _wait_for_lock(folder: Path) -> FolderLock:
     while True:
         try:
             return FolderLock(folder, f".{HISTORY_FILE}.lock")
-        except FolderBusyError:  # another trial holds the lock, for a few seconds at most
+        except FolderBusyError:  # another `trial` call holds the lock, for a few seconds at most
             continue
 
 

@@ -13,7 +13,7 @@ from llama_c4.studies.table_formats import Cell, Number, Table
 from llama_c4.studies.trials.history import BaselineRecord
 
 RECOMMENDED_BASELINE_RUNS = 16
-"""More baseline runs add little power."""
+"""Beyond this number, more baseline runs add little power."""
 RECOMMENDED_CONFIRM_SEEDS = 6
 
 
@@ -24,7 +24,7 @@ def format_gain(name: str, test: GainTest) -> str:
 
 
 def format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> str:
-    """Format a final verdict with its tests, and the error rate (keep) or the sensitivity (drop)."""
+    """Format a final verdict and its tests. Add the error rate for a kept change, or the power for a dropped change."""
     test, confirmation, rule = decision.test, decision.confirmation, baseline.rule
     if test is None:
         return f"drop: {name} diverged"

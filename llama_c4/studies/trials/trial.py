@@ -1,4 +1,4 @@
-"""Test one change against a baseline, and decide to keep it, run another seed, or drop it."""
+"""Test one change (a variant of a baseline configuration), and decide to keep it, run another seed, or drop it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from llama_c4.studies.trials.output import (
     format_verdict,
 )
 
-MIN_CONFIRM = 3
+MIN_CONFIRM_SEEDS = 3
 
 
 def trial(
@@ -42,55 +42,72 @@ def trial(
     runs: int = RUNS_PER_CHANGE,
     confirm: int = 0,
 ) -> dict[str, Any]:
-    """Test whether to keep a change, like `llama-c4 trial --json`. The result is stored next to the two folders.
+    """Test whether to keep a change, like `llama-c4 trial --json`.
+
+    The result is recorded in `trials.json`, in the parent folder of `baseline` and `change`.
 
     Args:
-        baseline: A run folder, or a folder with runs of one recipe and several seeds.
-        change: The runs of the change, in the same form. It must have the same parent folder as `baseline`.
-        noise: Standard deviation of the baseline across seeds, in nats per token, if known from other runs.
+        baseline: A run folder, or a folder of runs that differ only in their seeds.
+        change: The runs of the variant to test, in the same form. It must have the same parent folder as `baseline`.
+        noise: Standard deviation of the baseline's loss across seeds, in nats per token, if known from other runs.
         freedom: Degrees of freedom of `noise`.
-        runs: Runs of a change before confirmation, a multiple of 4.
+        runs: Maximum runs per change, not counting confirmation seeds; a multiple of 4.
         confirm: Number of new seeds that must confirm a gain. With 0, the error rate holds only for changes whose
             variance does not exceed the baseline's.
 
     Returns:
-        `verdict`: "keep", "again" or "drop". `said`: the human-readable result.
-        `words`, `command`: with "again", the next run as overrides for `compose` and as a command, if one can start.
-        `gain`, `needed`: baseline loss minus the loss of the change in the deciding test, and its threshold; None
-        before the first analysis and after a divergence. `runs`: the number of runs analyzed.
-        `test`, `confirmation`: the deciding test and the test on the new seeds, or None. Each has `name`, `runs`,
-        `gain`, `interval` (95%), `t`, `df`, `p` (one-sided) and `alpha`; the interval and p-value are unadjusted.
-        `guarantee`: the error rate and its assumptions. `warnings`: a list of messages.
-        `mostly_missed`: the true gain that the unpaired test detects with about 50% power.
-        `baseline`, `noise`: the reference of the comparison. None stands for infinite degrees of freedom.
-        `changes`, `changes_left`: changes tested so far, and further changes that the error rate covers.
+        A dict with these keys. Infinite degrees of freedom are given as None.
+
+            verdict          "keep", "drop", or "again" if more runs are needed
+            said             the human-readable result
+            words            overrides of the next run, for `compose`; None unless a run is needed and can start
+            command          the same next run as a shell command
+            gain             baseline loss minus the change's loss; None before the first analysis or after divergence
+            needed           the threshold that `gain` must exceed
+            runs             number of runs analyzed
+            test             the deciding test, or None: `name`, `runs`, `gain`, `interval` (95%), `t`, `df`, `p`
+                             (one-sided) and `alpha`; the interval and p-value are unadjusted
+            confirmation     the test on the confirmation seeds, in the same form
+            guarantee        the error rate and its assumptions
+            warnings         a list of messages
+            mostly_missed    the true gain that the unpaired test detects with about 50% power
+            baseline         the baseline's mean loss and number of runs
+            noise            the standard deviation across seeds and its degrees of freedom
+            changes          number of changes tested so far
+            changes_left     number of further changes that the error rate covers
+
     Raises:
-        UserError: The runs cannot be compared, or the history is full.
+        UserError: The runs cannot be compared, or the history already has the maximum number of changes.
     """
     if runs < RUNS_PER_CHANGE or runs % RUNS_PER_CHANGE:
         raise ConfigError(f"runs={runs}: expected a multiple of {RUNS_PER_CHANGE}. Use {-(-max(runs, 1) // 4) * 4}.")
-    if not isinstance(confirm, int) or (confirm and confirm < MIN_CONFIRM):
+    if not isinstance(confirm, int) or (confirm and confirm < MIN_CONFIRM_SEEDS):
         raise ConfigError(
-            f"confirm={confirm}: expected 0 or at least {MIN_CONFIRM} new seeds. Use {RECOMMENDED_CONFIRM_SEEDS}."
+            f"confirm={confirm}: expected 0 or at least {MIN_CONFIRM_SEEDS} new seeds. Use {RECOMMENDED_CONFIRM_SEEDS}."
         )
     if not freedom > 0 or (noise is not None and not 0 < noise < math.inf):
-        raise ConfigError(f"noise={noise}, freedom={freedom}: expected positive numbers, such as 0.0035 and 18.")
+        raise ConfigError(
+            f"noise={noise}, freedom={freedom}: the standard deviation across seeds (noise) and its degrees of freedom "
+            "(freedom) must be positive numbers, such as 0.0035 and 18."
+        )
     options = _Options(noise, _finite_or_none(freedom), runs, confirm)
-    base, new = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
-    _check_comparable(base, new)
+    base, variant = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
+    _check_comparable(base, variant)
     with open_history(base.folder.resolve().parent) as history:
-        tested = history.find(set(base.losses), set(new.losses)) if new.losses else None
-        if tested is None:
-            tested = ChangeRecord(str(change), _select_baseline_record(history, base, new, options), {}, "again")
-            if new.losses:
-                history.changes.append(tested)
-        reference = history.against[tested.against]
-        if tested.verdict == "again":
-            _add_runs(tested, new, reference.rule)
-        decision = _decide(reference.rule, tested, new)
-        tested.verdict = decision.verdict
-        return _build_result(new, history, reference, decision) | {
-            "warnings": _collect_warnings(reference, options, base, new)
+        change_record = history.find(set(base.losses), set(variant.losses)) if variant.losses else None
+        if change_record is None:
+            change_record = ChangeRecord(
+                str(change), _select_baseline_record(history, base, variant, options), {}, "again"
+            )
+            if variant.losses:
+                history.changes.append(change_record)
+        baseline_record = history.against[change_record.against]
+        if change_record.verdict == "again":
+            _add_runs(change_record, variant, baseline_record.rule)
+        decision = _decide(baseline_record.rule, change_record, variant)
+        change_record.verdict = decision.verdict
+        return _build_result(variant, history, baseline_record, decision) | {
+            "warnings": _collect_warnings(baseline_record, options, base, variant)
         }
 
 
@@ -104,8 +121,13 @@ class _Options:
     confirm: int
 
     @classmethod
-    def from_record(cls, reference: BaselineRecord) -> _Options:
-        return cls(reference.asked[0], reference.asked[1], reference.rule.most_runs, reference.rule.confirm)
+    def from_record(cls, baseline_record: BaselineRecord) -> _Options:
+        return cls(
+            baseline_record.asked[0],
+            baseline_record.asked[1],
+            baseline_record.rule.most_runs,
+            baseline_record.rule.confirm,
+        )
 
 
 @dataclass(frozen=True)
@@ -157,25 +179,26 @@ def _get_run_id(run: RunSummary) -> str:
     return str(run.status.get("run_id") or run.result.get("run_id") or run.name)
 
 
-def _check_comparable(base: _Recipe, new: _Recipe) -> None:
-    if base.folder.resolve().parent != new.folder.resolve().parent:
+def _check_comparable(base: _Recipe, variant: _Recipe) -> None:
+    if base.folder.resolve().parent != variant.folder.resolve().parent:
         raise CheckpointError(
-            f"{new.folder}: must have the same parent folder as {base.folder}, where {HISTORY_FILE} records the tested "
-            "changes. Move it there."
+            f"{variant.folder} must have the same parent folder as {base.folder}, where {HISTORY_FILE} records the "
+            "tested changes. Move it there."
         )
-    if common := {_get_run_id(run) for run in base.runs} & {_get_run_id(run) for run in new.runs}:
-        raise CheckpointError(f"{base.folder} and {new.folder} contain the same run ({min(common)}). Pass two recipes.")
-    corpora = group_by_corpus([*base.runs, *new.runs])
+    if common := {_get_run_id(run) for run in base.runs} & {_get_run_id(run) for run in variant.runs}:
+        raise CheckpointError(
+            f"{base.folder} and {variant.folder} contain the same run ({min(common)}). Pass two recipes."
+        )
+    corpora = group_by_corpus([*base.runs, *variant.runs])
     if len(corpora) > 1:
         raise CheckpointError(
-            f"{base.folder} and {new.folder} have different validation splits ({' and '.join(corpora)}), so "
-            f"their losses "
-            "are not comparable. Train both on the same corpus."
+            f"{base.folder} and {variant.folder} have different validation splits ({' and '.join(corpora)}), so "
+            "their losses are not comparable. Train both on the same corpus."
         )
-    for run in (*base.unfinished, *new.unfinished):
+    for run in (*base.unfinished, *variant.unfinished):
         if run.status.get("state") == "finished":
             raise CheckpointError(
-                f"{run.path}: has no loss on the full validation split. "
+                f"{run.path} has no loss on the full validation split. "
                 f"Run `llama-c4 evaluate {quote_path(run.path)}` to add it."
             )
     if None in base.losses.values():
@@ -192,7 +215,7 @@ def _format_resume_hint(recipe: _Recipe) -> str:
 # --- the rule ---------------------------------------------------------------------------------------------------------
 
 
-def _select_baseline_record(history: TrialHistory, base: _Recipe, new: _Recipe, options: _Options) -> int:
+def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Recipe, options: _Options) -> int:
     """Return the index of the baseline record for a new change, appending a record if the runs or options changed."""
     folder, ids = base.folder.resolve().parent, list(base.losses)
     if len(history.changes) >= MAX_CHANGES:
@@ -206,19 +229,19 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, new: _Recipe, 
         return len(history.against) - 1
     if options.noise:
         noise: Noise | None = Noise.from_sd(options.noise, options.freedom or math.inf)
-    else:  # Confirmation allows unequal variances, so it must not pool.
-        noise = _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, new)
+    else:  # the confirmation test allows unequal variances, so it must not pool the variance over other recipes
+        noise = _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, variant)
     if noise is None or noise.spread == 0:
         raise DataError(
             f"{base.folder}: cannot estimate the standard deviation across seeds from {format_count(len(ids), 'run')}"
             f"{' with identical losses' if len(ids) > 1 else ''}. "
-            f"Add seeds (10 are good, {RECOMMENDED_BASELINE_RUNS} better), "
-            "or pass it with --noise."
+            f"Add baseline seeds (10 are good, {RECOMMENDED_BASELINE_RUNS} are better), or pass the standard deviation "
+            "with --noise."
         )
-    is_unpaired_history = latest is not None and isinstance(latest.rule, LegacyRule) and not options.confirm
+    is_legacy_history = latest is not None and isinstance(latest.rule, LegacyRule) and not options.confirm
 
     def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> LegacyRule | SequentialRule:
-        if is_unpaired_history:
+        if is_legacy_history:
             noise_estimate = Noise.from_sd(noise.spread, df)
             return LegacyRule.plan(
                 fmean(losses.values()), len(losses), noise_estimate, most_runs=runs, changes=changes, risk=risk
@@ -244,14 +267,16 @@ def _estimate_baseline_noise(base: _Recipe) -> Noise | None:
     )
 
 
-def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, new: _Recipe) -> Noise | None:
-    """Pool the variance over the baseline and the sibling recipes with a similar loss.
+def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> Noise | None:
+    """Pool the variance over the baseline and the other recipes in its parent folder that have a similar loss.
 
-    Changes that were not kept are excluded: they got more runs because their first loss was low, which biases their
-    variance.
+    Changes that were not kept are excluded. They got more runs only if their first loss was low, and that selection
+    biases their variance.
     """
-    excluded = {run for tested in history.changes if tested.verdict != "keep" for run in tested.losses}
-    excluded |= {_get_run_id(run) for run in new.runs}
+    excluded = {
+        run for change_record in history.changes if change_record.verdict != "keep" for run in change_record.losses
+    }
+    excluded |= {_get_run_id(run) for run in variant.runs}
     recipes = find_recipes_near(fmean(base.finite_losses), [*base.runs, *scan(base.folder.resolve().parent)])
     nearby_losses = {
         recipe.label: recipe.losses for recipe in recipes if excluded.isdisjoint(map(_get_run_id, recipe.runs))
@@ -263,20 +288,20 @@ def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, new: _Recipe
     return baseline_noise if noise is None or (baseline_noise and noise.is_uneven) else noise
 
 
-def _add_runs(tested: ChangeRecord, new: _Recipe, rule: LegacyRule | SequentialRule) -> None:
+def _add_runs(change_record: ChangeRecord, variant: _Recipe, rule: LegacyRule | SequentialRule) -> None:
     """Append the runs that have finished since the last analysis."""
-    finished = [run for run in new.losses if run not in tested.losses]
+    finished = [run for run in variant.losses if run not in change_record.losses]
     if isinstance(rule, LegacyRule):
-        finished = finished[: rule.most_runs - len(tested.losses)]
+        finished = finished[: rule.most_runs - len(change_record.losses)]
     else:  # in numerical order, so that the highest seeds are the confirmation seeds
-        seeds = new.seeds
+        seeds = variant.seeds
         finished.sort(key=lambda run: (len(seeds[run]), seeds[run]))
-    tested.losses |= {run: new.losses[run] for run in finished}
+    change_record.losses |= {run: variant.losses[run] for run in finished}
 
 
-def _decide(rule: LegacyRule | SequentialRule, tested: ChangeRecord, new: _Recipe) -> Decision:
-    losses = new.by_seed(tested.losses)
-    if None in tested.losses.values():
+def _decide(rule: LegacyRule | SequentialRule, change_record: ChangeRecord, variant: _Recipe) -> Decision:
+    losses = variant.by_seed(change_record.losses)
+    if None in change_record.losses.values():
         return Decision("drop", len(losses))
     return decide_unpaired(rule, list(losses.values())) if isinstance(rule, LegacyRule) else rule.decide(losses)
 
@@ -284,13 +309,16 @@ def _decide(rule: LegacyRule | SequentialRule, tested: ChangeRecord, new: _Recip
 # --- the result -------------------------------------------------------------------------------------------------------
 
 
-def _build_result(new: _Recipe, history: TrialHistory, reference: BaselineRecord, decision: Decision) -> dict[str, Any]:
-    rule, test = reference.rule, decision.test
+def _build_result(
+    variant: _Recipe, history: TrialHistory, baseline_record: BaselineRecord, decision: Decision
+) -> dict[str, Any]:
+    rule, test = baseline_record.rule, decision.test
     if decision.verdict == "again":
-        overrides = _build_next_overrides(new, rule.baseline if isinstance(rule, SequentialRule) else ())
-        text = _format_pending(new, decision)
+        overrides = _build_next_overrides(variant, rule.baseline if isinstance(rule, SequentialRule) else ())
+        text = _format_pending(variant, decision)
     else:
-        overrides, text = None, format_verdict(escape_control_characters(str(new.folder)), decision, reference)
+        overrides = None
+        text = format_verdict(escape_control_characters(str(variant.folder)), decision, baseline_record)
     return {
         "verdict": decision.verdict,
         "said": text,
@@ -304,7 +332,7 @@ def _build_result(new: _Recipe, history: TrialHistory, reference: BaselineRecord
         "guarantee": describe_guarantee(rule),
         "baseline": {"mean": rule.mean, "runs": rule.runs},
         "noise": {"deviation": rule.noise, "freedom": _finite_or_none(rule.freedom)},
-        "mostly_missed": reference.limits[0],
+        "mostly_missed": baseline_record.limits[0],
         "changes": len(history.changes),
         "changes_left": MAX_CHANGES - len(history.changes),
     }
@@ -319,48 +347,45 @@ def _finite_or_none(value: float) -> float | None:
     return None if math.isinf(value) else value
 
 
-def _collect_warnings(reference: BaselineRecord, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
-    rule, stored = reference.rule, asdict(_Options.from_record(reference))
+def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: _Recipe, variant: _Recipe) -> list[str]:
+    rule, stored = baseline_record.rule, asdict(_Options.from_record(baseline_record))
     warnings = [
         f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
         for key, value in asdict(options).items()
         if value != stored[key]
     ]
-    before, after = (recipe.runs[0].settings for recipe in (base, new))
-    version = before.get("optim.decay_version", 1)
-    if before.get("optim.name") == after.get("optim.name") == "normuon" and version != after.get(
-        "optim.decay_version", 1
-    ):
+    base_settings, variant_settings = (recipe.runs[0].settings for recipe in (base, variant))
+    version = base_settings.get("optim.decay_version", 1)
+    both_normuon = base_settings.get("optim.name") == variant_settings.get("optim.name") == "normuon"
+    if both_normuon and version != variant_settings.get("optim.decay_version", 1):
         warnings.append(
             "The baseline and the change use different weight decay rules, so the gain includes that difference. "
             f"Train the change with optim.decay_version={version}, or retrain the baseline."
         )
     if options.freedom and not options.noise:
         warnings.append(f"freedom={options.freedom:g} has no effect without --noise.")
-    if len(new.finite_losses) > 1 and len(set(new.finite_losses)) == 1:
+    if len(variant.finite_losses) > 1 and len(set(variant.finite_losses)) == 1:
         warnings.append("All runs of the change have the same loss. Check that the seed is applied.")
     if isinstance(rule, LegacyRule):
         warnings.append(
-            f"{HISTORY_FILE} keeps the rule it was started with, which does not pair seeds. "
-            f"To pair them for new changes, "
-            f"add --confirm {RECOMMENDED_CONFIRM_SEEDS} or move the file away."
+            f"{HISTORY_FILE} was started by an older version and keeps its legacy test, which does not pair seeds. "
+            f"To pair seeds for new changes, add --confirm {RECOMMENDED_CONFIRM_SEEDS} or move the file away."
         )
     elif rule.runs < rule.total_runs:
         warnings.append(
             f"The baseline has {format_count(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some "
-            f"runs are "
-            "unpaired. Add baseline seeds before the next change to detect smaller gains."
+            "runs are unpaired. Add baseline seeds before the next change to detect smaller gains."
         )
     return warnings
 
 
-def _format_pending(new: _Recipe, decision: Decision) -> str:
-    name = escape_control_characters(str(new.folder))
-    states = "".join(f" ({escape_control_characters(run.name)}: {run.state})" for run in new.unfinished[:1])
+def _format_pending(variant: _Recipe, decision: Decision) -> str:
+    name = escape_control_characters(str(variant.folder))
+    states = "".join(f" ({escape_control_characters(run.name)}: {run.state})" for run in variant.unfinished[:1])
     reason = format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
-    if training := [run.name for run in new.unfinished if run.has_process]:
+    if training := [run.name for run in variant.unfinished if run.has_process]:
         return f"run again: {reason}; repeat this command when {escape_control_characters(training[0])} has finished"
-    if _is_run_folder(new) and not new.unfinished:
+    if _is_run_folder(variant) and not variant.unfinished:
         missing_seeds = format_count(decision.missing, "more seed")
         return f"run again: {reason}; move it into a separate folder and train {missing_seeds} there"
     return f"run again: {reason}; next analysis after {format_count(decision.missing, 'more run')}"
@@ -371,7 +396,9 @@ def _is_run_folder(recipe: _Recipe) -> bool:
 
 
 def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
-    """Build the overrides of the next run: a stopped run, else an unused seed of the baseline, else a new seed.
+    """Build the overrides of the next run.
+
+    Resume a stopped run if there is one. Otherwise use a baseline seed that this recipe lacks, or else a new seed.
 
     Returns:
         None while a run is training, or if the configuration cannot be expressed as overrides.
