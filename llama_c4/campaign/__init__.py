@@ -1,1 +1,1 @@
-"""Campaigns: sequences of sweeps in which the best recipes of each stage are promoted to the next."""
+"""Campaigns: sequences of sweeps (stages) in which the best hyperparameters of a stage are promoted to the next."""

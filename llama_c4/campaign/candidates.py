@@ -1,7 +1,8 @@
-"""Compose and validate every run that a campaign could have, before any is submitted.
+"""Compose and validate every run that a campaign could train, before any job is submitted.
 
-The recipes that will reach a later stage are not known yet, so all possible ones are composed. No job can then fail on
-an invalid config, or depend on later edits to the YAML files.
+A recipe is one combination of the settings that the campaign varies. It is not known in advance which recipes will be
+promoted to a later stage, so all possible recipes are composed. This way no job fails on an invalid config, and later
+edits to the YAML files do not affect the jobs.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class CandidateRun:
         return run_label(self.config)
 
     def values(self, keys: tuple[str, ...]) -> dict[str, Any]:
-        """Look up settings in the run's config. A key that the config's variant lacks gives None."""
+        """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None."""
         settings = flatten_keys(dataclasses.asdict(cast("Any", self.config)))
         return {key: settings.get(key) for key in keys}
 
@@ -63,7 +64,7 @@ def compose_candidates(
     """Return stage → candidate runs, with the recipes in file order and the seeds varying fastest.
 
     Args:
-        hydra_overrides: See `CandidateRun`. The `hydra/launcher` file may also configure the runs.
+        hydra_overrides: See `CandidateRun`. They are needed because a launcher file may also set run settings.
     Raises:
         ConfigError: Some runs are invalid. An error shared by all runs of a stage is reported once.
     """
@@ -88,8 +89,10 @@ def compose_stage_candidates(
     errors: list[tuple[str, str]] = []
     for recipe in recipes:
         for seed in seeds:
-            shared = (*definition.overrides, *definition.stages[stage].overrides)
-            overrides = _deduplicate_overrides((*shared, *recipe_to_overrides(recipe), f"runtime.seed={seed}"))
+            shared_overrides = (*definition.overrides, *definition.stages[stage].overrides)
+            overrides = _deduplicate_overrides(
+                (*shared_overrides, *recipe_to_overrides(recipe), f"runtime.seed={seed}")
+            )
             try:
                 config = compose_config([*overrides, *hydra_overrides])
                 config = adapt_to_campaign(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
@@ -105,7 +108,8 @@ def compose_stage_candidates(
                 )
             except ConfigError as error:
                 errors += [
-                    (" ".join(recipe_to_overrides(recipe)) or "its only run", message) for message in error.messages
+                    (" ".join(recipe_to_overrides(recipe)) or "the stage's only run", message)
+                    for message in error.messages
                 ]
     messages = merge_job_errors(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
     messages += [] if errors else _check_duplicate_runs(candidates)
@@ -123,14 +127,18 @@ def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
     )
 
 
-_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank by. Set evaluation.full_at_end=true."
+_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
 
 
 def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
     """Keep only the last override of each key. If any is malformed, keep all so that composition reports it."""
-    request = read_overrides(overrides)
-    kept = [*request.choices.values(), *request.values.values(), *request.hydra]
-    return overrides if request.errors else (*split_config_dirs(overrides)[0], *(override.text for override in kept))
+    parsed = read_overrides(overrides)
+    last_per_key = [*parsed.choices.values(), *parsed.values.values(), *parsed.hydra]
+    return (
+        overrides
+        if parsed.errors
+        else (*split_config_dirs(overrides)[0], *(override.text for override in last_per_key))
+    )
 
 
 def recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
@@ -138,14 +146,16 @@ def recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
     return [f"{k}={v}" if k in group_choices() else format_override(k, v) for k, v in recipe.items()]
 
 
-def adapt_to_campaign(config: RunConfig, runs: Path, *, group: str) -> RunConfig:
+def adapt_to_campaign(config: RunConfig, runs_dir: Path, *, group: str) -> RunConfig:
     """Adapt a run's config to its campaign.
 
-    The run folder moves below `runs`, a finished run is skipped, the token cache path becomes absolute, and the W&B
+    The run folder moves below `runs_dir`, a finished run is skipped, the token cache path becomes absolute, and the W&B
     group defaults to `group`.
     """
     # The schema's decorator hides from the type checker that these are dataclasses.
-    run = dataclasses.replace(cast("Any", config.run), output_dir=str(runs.absolute()), name=None, on_finished="skip")
+    run = dataclasses.replace(
+        cast("Any", config.run), output_dir=str(runs_dir.absolute()), name=None, on_finished="skip"
+    )
     data = dataclasses.replace(cast("Any", config.data), cache_dir=str(Path(config.data.cache_dir).absolute()))
     group = config.logging.wandb.group or read_variable("group") or group
     wandb = dataclasses.replace(cast("Any", config.logging.wandb), group=group)
@@ -154,10 +164,10 @@ def adapt_to_campaign(config: RunConfig, runs: Path, *, group: str) -> RunConfig
 
 
 def _check_duplicate_runs(candidates: list[CandidateRun]) -> list[str]:
-    first: dict[str, CandidateRun] = {}
+    first_by_label: dict[str, CandidateRun] = {}
     errors = []
     for candidate in candidates:
-        earlier = first.setdefault(candidate.label, candidate)
+        earlier = first_by_label.setdefault(candidate.label, candidate)
         if earlier is not candidate:
             recipes = " and ".join(" ".join(recipe_to_overrides(c.recipe)) for c in (earlier, candidate))
             errors.append(f"{recipes} are the same run. Remove one of them.")

@@ -47,12 +47,14 @@ def run_campaign(
 
     Args:
         file: A campaign file, or the name of a built-in campaign.
+        on: The launcher given with `--on`, if any.
         folder: The campaign's folder; None means outputs/campaigns/NAME.
-        rates: Throughputs for the forecast in targets per second, as NUMBER or STAGE=NUMBER.
+        rates: Throughputs for the cost forecast in targets (predicted tokens) per second, as NUMBER or STAGE=NUMBER.
         overrides: Config directories, the launcher and its settings, from the command line.
-        outputs: The directory that is searched for finished runs.
+        outputs: The directory whose finished runs provide throughputs for the forecast.
     Returns:
-        0, 1 if an awaited job did not succeed, or 75 if one was stopped.
+        The exit code. If this process waited for the jobs, it is 75 if a job was stopped, or else 1 if a job did not
+        succeed. Otherwise it is 0.
     Raises:
         ConfigError: The file, a run or a token cache is invalid, or the folder holds another campaign.
     """
@@ -92,7 +94,7 @@ def show_status(folder: Path) -> int:
 
 
 def collect(folder: Path) -> int:
-    """Print the rankings, and write comparison.json and the presets."""
+    """Print the rankings, and write comparison.json and the presets (experiment files of the best recipes)."""
     campaign = open_campaign(folder)
     results = read_results(campaign)
     print(format_rankings(results))
@@ -117,7 +119,7 @@ def resume(folder: Path) -> int:
 
 
 def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
-    """Submit the missing jobs, wait for them if they need this process as their driver, and return the exit code."""
+    """Submit the missing jobs and return the exit code. Wait for local jobs, unless `detach` is set."""
     num_new = submit_campaign(campaign, cluster)
     folder, stages = campaign.folder, build_stages(campaign.definition, on=campaign.on)
     is_detached = any(stage.resources.detach for stage in stages)
@@ -142,8 +144,8 @@ def _format_dry_run(
     """Format the job graph, and the equivalent `llama-c4 train` command of each candidate run."""
     lines = ["", "jobs:"]
     for stage in stages:
-        after = f"after {', '.join(stage.after)} {stage.condition}" if stage.after else "no dependency"
-        lines.append(f"  {stage.name}: {stage.num_slots} x {stage.call}, {after}")
+        dependency = f"after {', '.join(stage.after)} {stage.condition}" if stage.after else "no dependency"
+        lines.append(f"  {stage.name}: {stage.num_slots} x {stage.call}, {dependency}")
     for name, runs in candidates.items():
         num_slots = definition.num_slots(name)
         remark = "" if num_slots == len(runs) else f", chosen by promotion from these {len(runs)} candidates"

@@ -36,21 +36,21 @@ def open_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> Cam
     Raises:
         ConfigError: The campaign does not exist or is invalid.
     """
-    request = read_overrides(config_dir_overrides)
-    if request.errors:
-        raise ConfigError(*request.errors)
-    definition = load_definition(find_definition(path, request.folders), check_size=True)
-    config_dirs = (f"{CONFIG_DIR}={folder}" for folder in request.folders)
+    parsed = read_overrides(config_dir_overrides)
+    if parsed.errors:
+        raise ConfigError(*parsed.errors)
+    definition = load_definition(find_definition(path, parsed.folders), check_size=True)
+    config_dirs = (f"{CONFIG_DIR}={folder}" for folder in parsed.folders)
     return dataclasses.replace(cast("Any", definition), overrides=(*config_dirs, *definition.overrides))
 
 
-def find_definition(path: Path, folders: Sequence[Path] = ()) -> Path:
+def find_definition(path: Path, config_dirs: Sequence[Path] = ()) -> Path:
     """Return the file of a campaign, given its path or name. Raises ConfigError if there is none."""
-    by_name = (folder / f"{path.stem}.yaml" for folder in (sweeps_dir(), *folders))
+    by_name = (folder / f"{path.stem}.yaml" for folder in (sweeps_dir(), *config_dirs))
     match = next((candidate for candidate in (path, *by_name) if candidate.is_file()), None)
     if match is None:
-        custom = (file for folder in folders for file in folder.glob("*.yaml"))
-        available = ", ".join(sorted(file.stem for file in (*sweeps_dir().glob("campaign_*.yaml"), *custom)))
+        custom_files = (file for folder in config_dirs for file in folder.glob("*.yaml"))
+        available = ", ".join(sorted(file.stem for file in (*sweeps_dir().glob("campaign_*.yaml"), *custom_files)))
         raise ConfigError(f"{path}: no such campaign file. Pass a YAML file, or one of {available}.")
     return match
 
@@ -59,7 +59,7 @@ def load_definition(path: Path, *, check_size: bool = False) -> CampaignDefiniti
     """Read and validate a campaign file, without composing its runs.
 
     Args:
-        check_size: Apply the job limit. A campaign that was already submitted must open whatever its size.
+        check_size: Enforce the limit on a sweep's size. Leave it off for submitted campaigns, which must always load.
     Raises:
         ConfigError: The file is invalid. There is one message per error, with its dotted key.
     """
@@ -81,7 +81,7 @@ def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool 
 
 
 def _check_size(campaign: CampaignDefinition, source: Path) -> None:
-    """Count each stage's candidate runs without listing them, and apply the job limit."""
+    """Reject a stage with more candidate runs than a sweep may have. The runs are counted, not enumerated."""
     axis_sizes: dict[str, int] = {}
     for name, stage in campaign.stages.items():
         axis_sizes |= {key: len(values) for key, values in stage.axes.items()}
@@ -94,7 +94,8 @@ def _check_size(campaign: CampaignDefinition, source: Path) -> None:
 def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) -> list[str]:
     """List the differences other than resources, such as `stages.20m.axes.optim.lr: [0.001] → [0.003]`."""
     old, new = flatten_keys(stored.to_dict()), flatten_keys(current.to_dict())
-    for settings in (old, new):  # a new folder may only add a launcher file; the caller compares the composed runs
+    # Ignore config directories: a new one may just add a launcher file, and the caller compares the composed runs.
+    for settings in (old, new):
         settings["overrides"] = split_config_dirs(settings.get("overrides", []))[1]
     keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES.match(key))
     changed = [key for key in keys if old.get(key) != new.get(key)]

@@ -1,9 +1,10 @@
 """Set up a campaign's folder and submit its job graph. Running the same command again resumes the campaign.
 
-All stages are submitted at once, so no driver process must keep running on SLURM. Job arrays of runs alternate with
-selection jobs. A selection job waits until its runs have ended in any state, and the next array waits until the
-selection has succeeded. A stage has enough jobs for the maximum number of promoted recipes; the unneeded jobs end as
-`skipped`. A race has one array and one selection job per round.
+All stages are submitted at once, so no driver process has to keep running on SLURM. Training job arrays alternate with
+selection jobs, which promote the best recipes (hyperparameter combinations). A selection job starts when the preceding
+runs have ended in any state, and the next array starts when the selection has succeeded. Each array has enough jobs for
+the maximum number of promoted recipes; unneeded jobs end as `skipped`. A race (a stage that adds seeds in rounds and
+eliminates recipes after each round) has one array and one selection job per round.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ def set_up_campaign(
 ) -> Campaign:
     """Create a campaign's folder, or verify that the existing folder holds the same campaign.
 
-    An interrupted setup is repeated. After a complete setup, only the resources and Hydra settings of later jobs
-    change.
+    If an earlier setup was interrupted, it is repeated. If the folder is already set up, only the resources and Hydra
+    settings are updated, for the jobs that are submitted from now on.
 
     Raises:
         ConfigError: The folder holds another campaign. The message lists the differences.
@@ -81,7 +82,7 @@ def set_up_campaign(
     with FolderLock(folder):
         if (folder / DEFINITION).exists():
             _check_same_campaign(definition, candidates, folder, on=on)
-            for stage, runs in candidates.items():  # later jobs get the current Hydra settings and copied variables
+            for stage, runs in candidates.items():  # refresh the Hydra settings and hydra.job.env_copy values
                 store_jobs(stage_folder(folder, stage), describe_candidates(runs))
             if open_campaign(folder).definition != definition:
                 write_text(folder / DEFINITION, write_tree(definition.to_dict()))
@@ -140,9 +141,9 @@ def _write_campaign(
 ) -> None:
     """Write all files that jobs read. The definition is written last, and marks the setup as complete."""
     make_folder(folder / "stages")
-    for number, (stage, runs) in enumerate(candidates.items()):
+    for index, (stage, runs) in enumerate(candidates.items()):
         planned = write_candidates(folder, stage, runs, ties=definition.get_tie_breakers(stage))
-        if number == 0:
+        if index == 0:
             seeds = definition.list_rounds(stage)[0].seeds
             write_plan(folder, stage, [run for run in planned if run.seed in seeds])
     write_json(folder / CLUSTER, {"on": on})
@@ -150,7 +151,7 @@ def _write_campaign(
 
 
 def _check_usable(folder: Path) -> None:
-    """Reject a folder that is not a campaign's and has any content other than the study's question file."""
+    """Reject a non-empty folder that does not belong to a campaign. The study's question file is ignored."""
     if not folder.exists():
         return
     names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
@@ -176,17 +177,17 @@ def _check_same_campaign(
     if stored.on != on:
         raise ConfigError(
             f"{folder} was submitted to the {stored.on} launcher, but this command selects {on}. Select the same "
-            "launcher or another --folder: otherwise two jobs would train the same run."
+            "launcher or another --folder, so that no run is trained by two jobs."
         )
 
 
 def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
-    """List the distinct recipe settings that changed in the YAML files or the code since the campaign was set up."""
+    """List the run settings that changed since the campaign was set up, through edits to YAML files or the code."""
     lines: dict[str, None] = {}
-    for frozen, candidate in zip(read_candidates(folder, stage), runs, strict=True):
-        # Jobs read the frozen configurations, so a campaign keeps the defaults that it started with.
+    for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
+        # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
         with_old_defaults = with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
-        if frozen.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
-            differences = recipe_differences(load_config(folder / frozen.config), candidate.config)
+        if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
+            differences = recipe_differences(load_config(folder / stored_run.config), candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)
     return list(lines)

@@ -1,4 +1,7 @@
-"""A campaign's HTML report: cost, rankings, response curves, heat maps and presets, followed by its runs."""
+"""A campaign's HTML report: cost, rankings, loss-versus-learning-rate plots, heat maps and presets, then the runs.
+
+A recipe is one combination of the settings that the campaign varies, and a preset is a recipe as an experiment file.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +46,8 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     """Write a campaign's report with its figures. If the folder is writable, also write the files of `collect`.
 
     Args:
-        out: See `write_report`.
-        formats: See `write_report`.
+        out: The HTML file to write.
+        formats: File formats in which the figures are also saved; see `write_report`.
     Raises:
         CheckpointError: The folder holds no campaign, or none of its runs has started.
         ConfigError: `out` is a folder.
@@ -67,23 +70,23 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
 
 def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
     """Render the sections that precede the table of runs."""
-    by_stage = assess_results(stages)
+    significance_by_stage = assess_results(stages)
     return join_markup(
         _render_cost_cards(stages),
         element("p.muted", LOSS_EXPLANATION),
         element("p.muted", CAPTION)
-        if any(significance.ranking.noise for significance in by_stage.values())
+        if any(significance.ranking.noise for significance in significance_by_stage.values())
         else EMPTY_MARKUP,
-        [_render_stage(campaign, stage, by_stage[stage.name]) for stage in stages if stage.runs],
+        [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
         _render_presets(campaign, stages),
     )
 
 
 def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
     cost = compute_cost(stages)
-    finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
+    num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
     cards = [
-        ("runs", f"{finished} of {cost.runs}", "started runs with a final loss"),
+        ("runs", f"{num_finished} of {cost.runs}", "started runs with a final loss"),
         ("targets", formatting.format_compact(cost.targets), "trained on, including failed runs"),
         ("training", format_duration(3600 * cost.training_hours), "summed over all runs"),
         ("time", format_duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
@@ -93,12 +96,13 @@ def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
 
 def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSignificance) -> Markup:
     next_stage = campaign.definition.next_stage(stage.name)
-    decided = f"; {len(stage.promoted)} recipes promoted to {next_stage}" if stage.selection else ""
-    undecided = "; not decided yet" if next_stage and stage.selection is None else ""
+    promotion_note = f"; {len(stage.promoted)} recipes promoted to {next_stage}" if stage.selection else ""
+    pending_note = "; not decided yet" if next_stage and stage.selection is None else ""
     cost = compute_cost([stage])
-    training = format_duration(3600 * cost.training_hours)
+    training_time = format_duration(3600 * cost.training_hours)
     cost_text = (
-        f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, {training} of training"
+        f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, "
+        f"{training_time} of training"
     )
     points = [_build_sweep_point(entry, significance) for entry in stage.ranking]
     figures = [
@@ -107,14 +111,14 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
     ]
     return join_markup(
         element("h2", f"Stage {stage.name}"),
-        element("p.muted", f"{cost_text}{decided}{undecided}."),
+        element("p.muted", f"{cost_text}{promotion_note}{pending_note}."),
         [
             element("p", formatting.escape_control_characters(sentence))
             for sentence in (*significance.remarks, *format_risk(stage.analyses))
         ],
         _render_ranking(stage, significance),
         [
-            element("p", f"Finished after the selection, which is final: {format_recipe(entry.recipe)}")
+            element("p", f"Not considered, because it finished after the selection: {format_recipe(entry.recipe)}")
             for entry in stage.late
         ],
         element("div.plots", figures) if any(figures) else EMPTY_MARKUP,
@@ -124,8 +128,8 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
 def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
     reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
     estimate = significance.find_estimate(entry.recipe)
-    reach = estimate.reach if estimate else None
-    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=reach, reason=reason)
+    half_width = estimate.reach if estimate else None
+    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=half_width, reason=reason)
 
 
 def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:

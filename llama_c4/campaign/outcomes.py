@@ -38,13 +38,19 @@ def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
 
 
 def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
-    """Read the outcomes of a stage's first `rounds` rounds. Raises CheckpointError if a round has no plan yet."""
+    """Read the outcomes of a stage's first `rounds` rounds of seeds. Only a race has more than one round.
+
+    Raises:
+        CheckpointError: A round has no plan yet.
+    """
     outcomes: list[Outcome] = []
     for round_ in definition.list_rounds(stage)[:rounds]:
         plan = read_plan(folder, round_.name)
         if plan is None:
             path = stage_folder(folder, round_.name)
-            raise CheckpointError(f"{path} has no plan.json, because the preceding selection has not been made.")
+            raise CheckpointError(
+                f"{path} has no plan.json, because the selection job that writes it has not succeeded yet."
+            )
         outcomes += [build_outcome(run, read_summary(folder, run)) for run in plan]
     return outcomes
 
@@ -58,8 +64,8 @@ def explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
     if summary.status.get("state") == "failed":
         return f"failed: {summary.status.get('message') or ''}"
     if summary.status.get("state") != "finished":
-        done = format_percent(summary.targets, summary.total_targets)
-        return f"not finished: {summary.state}, {done} done"
+        progress = format_percent(summary.targets, summary.total_targets)
+        return f"not finished: {summary.state}, {progress} done"
     if summary.result.get("recipe_identity") != run.recipe_identity:
         return f"{summary.path} holds a run of another recipe"
     if summary.final_loss is None:

@@ -1,15 +1,17 @@
 """The layout of a campaign folder, in addition to the files in `llama_c4.launch.stages`.
 
-campaign.yaml                      the validated definition; its presence marks the setup as complete
-cluster.json                       the campaign's launcher
-stages/NAME/candidates.json        every run that the stage could have
-stages/NAME/configs/007.yaml       their resolved configs, frozen at submission
-stages/NAME/plan.json              the candidates to train: job k trains entry k
-stages/NAME/look-5.json            race only: the interim analysis at five seeds per recipe
-stages/NAME@5/plan.json            race only: the runs of the round before that analysis
-stages/NAME/selection.json         the stage's ranking and promoted recipes, once they are decided
-runs/NAME/                         the stage's run folders
-presets/, comparison.json          written by `llama-c4 collect` and `llama-c4 report`
+`schema.py` defines the terms recipe and race.
+
+    campaign.yaml                  the validated definition; its presence marks the setup as complete
+    cluster.json                   the campaign's launcher
+    stages/NAME/candidates.json    every run that the stage could train, for any promotions
+    stages/NAME/configs/007.yaml   their resolved configs, frozen at submission
+    stages/NAME/plan.json          the candidates to train: job k trains entry k
+    stages/NAME/look-5.json        race only: the interim analysis at five seeds per recipe
+    stages/NAME@5/plan.json        race only: the runs of the round before that analysis
+    stages/NAME/selection.json     the stage's ranking and promoted recipes, once they are decided
+    runs/NAME/                     the stage's run folders
+    presets/, comparison.json      written by `llama-c4 collect` and `llama-c4 report`
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ def selection_file(folder: Path, stage: str) -> Path:
     return stage_folder(folder, stage) / "selection.json"
 
 
-def look_file(folder: Path, stage: str, seeds: int) -> Path:
-    return stage_folder(folder, stage) / f"look-{seeds}.json"
+def look_file(folder: Path, stage: str, num_seeds: int) -> Path:
+    return stage_folder(folder, stage) / f"look-{num_seeds}.json"
 
 
 def runs_folder(folder: Path, stage: str) -> Path:

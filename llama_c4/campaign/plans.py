@@ -27,7 +27,7 @@ class PlannedRun:
         run: Path of the run folder, relative to the campaign's folder.
         recipe: The varied settings, without the seed.
         ties: Tie-breaker key → its value in the config.
-        recipe_identity: Hash of the config's recipe settings.
+        recipe_identity: Hash of all settings in the config that affect the result.
     """
 
     config: str
@@ -47,8 +47,8 @@ def write_candidates(
     make_folder(stage_folder(folder, stage))
     make_folder(stage_folder(folder, stage) / "configs")
     planned = []
-    for number, candidate in enumerate(candidates):
-        path = stage_folder(folder, stage) / "configs" / f"{number:03d}.yaml"
+    for index, candidate in enumerate(candidates):
+        path = stage_folder(folder, stage) / "configs" / f"{index:03d}.yaml"
         write_text(path, to_yaml(candidate.config))
         planned.append(
             PlannedRun(
@@ -88,7 +88,7 @@ def select_candidates(
     """Return the candidates of a stage that match one of `recipes` and `seeds`, in the order of `recipes`.
 
     Args:
-        keys: The keys of `recipes`, which may be a subset of the stage's recipe keys.
+        keys: The settings that each of `recipes` contains. Candidates are matched on these settings only.
     """
     runs_by_recipe: dict[str, list[PlannedRun]] = {}
     for run in read_candidates(folder, stage):
@@ -106,5 +106,5 @@ def _read_runs(path: Path) -> list[PlannedRun]:
         return [PlannedRun(**entry) for entry in read_json(path)["runs"]]
     except (TypeError, KeyError) as error:
         raise CheckpointError(
-            f"{path}: not a valid list of runs ({error}). It was modified after it was written. Restore it."
+            f"{path} is not a valid list of runs ({error}). It was modified after it was written; restore the original."
         ) from error

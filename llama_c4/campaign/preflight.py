@@ -51,7 +51,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 logger = get_logger(__name__)
 
 QUICK_BENCHMARK = TimingProtocol(warmup=1, windows=1, updates=3, use_real_data=False, limit_seconds=600)
-"""Precise enough to forecast hours to one significant digit. Use `llama-c4 benchmark` for finer comparisons."""
+"""Gives the training time to one significant digit. Use `llama-c4 benchmark` for precise comparisons."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +61,7 @@ class Workload:
     Attributes:
         runs: Stage → all candidate runs.
         num_jobs: Stage → maximum number of runs.
-        outputs: The directory that is searched for finished runs.
+        outputs: The directory whose finished runs provide throughputs for the forecast.
         cluster: The launcher that would queue the jobs; None if this process would train them.
         stages: The stages that the launcher would receive.
     """
@@ -97,21 +97,21 @@ def run_preflight(
         args: Overrides, or a campaign file.
         multirun: Treat the overrides as a sweep.
         on: The launcher of a campaign; None means this machine.
-        rates: Throughputs in targets per second, as NUMBER or STAGE=NUMBER.
+        rates: Throughputs in targets (predicted tokens) per second, as NUMBER or STAGE=NUMBER.
     Raises:
         ConfigError: The runs could not start or finish. All errors are listed.
     """
-    names = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
-    overrides = [arg for arg in args if arg not in names]
+    campaign_files = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
+    overrides = [arg for arg in args if arg not in campaign_files]
     keys = map(parse_key, split_config_dirs(overrides)[1])
-    is_campaign = len(names) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
+    is_campaign = len(campaign_files) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
     multirun = multirun or (not is_campaign and compose_command(args).is_multirun)
     if measure and (multirun or is_campaign):
         raise ConfigError("--measure: applies only to a single run. Remove it, or pass the overrides of one run.")
     if on is not None and not is_campaign:
         raise ConfigError(f"--on {on}: applies only to campaigns. Remove it, or use hydra/launcher={on} for a sweep.")
     workload = (
-        _plan_campaign(Path(names[0]), overrides, on)
+        _plan_campaign(Path(campaign_files[0]), overrides, on)
         if is_campaign
         else _plan_sweep(args)
         if multirun
@@ -122,7 +122,7 @@ def run_preflight(
         return 0
     memory_errors = _check_benchmark_memory(workload.configs[0]) if measure else []
     if measure and not memory_errors:
-        _measure(args, workload.configs[0], records)
+        _run_benchmark(args, workload.configs[0], records)
     stage_forecasts = forecast_stages(
         workload.num_jobs,
         workload.runs,
@@ -134,15 +134,17 @@ def run_preflight(
         measured=(lambda config: _read_benchmark(config, records)) if workload.is_local else skip_benchmark_lookup,
     )
     if workload.is_local:
-        stage_forecasts = [_fit_forecast(forecast, workload.runs[forecast.stage]) for forecast in stage_forecasts]
-    free = _read_free_bytes(run_folder(workload.configs[0]))
-    print(f"{format_forecast(stage_forecasts)}\nfree disk space: {formatting.format_memory(free)}")
+        stage_forecasts = [
+            _refine_memory_forecast(forecast, workload.runs[forecast.stage]) for forecast in stage_forecasts
+        ]
+    free_bytes = _read_free_bytes(run_folder(workload.configs[0]))
+    print(f"{format_forecast(stage_forecasts)}\nfree disk space: {formatting.format_memory(free_bytes)}")
     if any(f.rate is None for f in stage_forecasts):
-        commands = iter(()) if multirun or is_campaign else _suggest_measure_commands(args)
-        print(f"times are unknown without a throughput; use {next(commands, '--rate NUMBER')}")
+        measure_commands = iter(()) if multirun or is_campaign else _suggest_measure_commands(args)
+        print(f"times are unknown without a throughput; use {next(measure_commands, '--rate NUMBER')}")
     errors = [
         *_check_runs(workload, _build_startup_check(workload)),
-        *_check_shared_resources(workload, stage_forecasts, free),
+        *_check_shared_resources(workload, stage_forecasts, free_bytes),
     ]
     if errors := [*dict.fromkeys((*memory_errors, *errors))]:
         raise ConfigError(*errors)
@@ -150,18 +152,18 @@ def run_preflight(
     return 0
 
 
-def _fit_forecast(forecast: Forecast, runs: Sequence[ForecastRun]) -> Forecast:
-    """Estimate the memory with the settings that the runs would choose on this machine's GPU, and log them."""
+def _refine_memory_forecast(forecast: Forecast, runs: Sequence[ForecastRun]) -> Forecast:
+    """Re-estimate the memory with the settings that the runs would auto-select on this GPU, and log those settings."""
     try:
-        fitted = [set_up_run(run.config) for run in runs]
+        setups = [set_up_run(run.config) for run in runs]
     except ConfigError:  # the startup check reports it
         return forecast
-    if any(runtime.device.type != "cuda" for _, runtime in fitted):
+    if any(runtime.device.type != "cuda" for _, runtime in setups):
         return forecast
-    for note in dict.fromkeys(note for _, runtime in fitted for note in runtime.notes):
+    for note in dict.fromkeys(note for _, runtime in setups for note in runtime.notes):
         logger.info(note)
-    needed = max(estimate_run_memory(resolve_auto(*run), "cuda") for run in fitted)
-    return replace(forecast, device="cuda", memory_bytes=needed)
+    memory_bytes = max(estimate_run_memory(resolve_auto(*run), "cuda") for run in setups)
+    return replace(forecast, device="cuda", memory_bytes=memory_bytes)
 
 
 # --- workloads --------------------------------------------------------------------------------------------------------
@@ -222,18 +224,18 @@ def _check_benchmark_memory(config: RunConfig) -> list[str]:
 
 
 def _suggest_measure_commands(args: Sequence[str]) -> Iterator[str]:
-    """Yield the benchmark commands that fit in memory: with the given overrides, then with the CPU's small batches."""
+    """Yield the `--measure` commands that fit in memory: first with `args`, then with runtime=cpu (smaller batches)."""
     for extra in ([], ["runtime=cpu"]):
         if not _check_benchmark_memory(compose_config([*args, *extra])):
             yield f"llama-c4 preflight --measure {shlex.join([*args, *extra])}"
 
 
-def _measure(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
+def _run_benchmark(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
     """Time a few updates and record them as a benchmark. Raises TrainingError on failure."""
     check_records(records)
     runtime = build_runtime(config.runtime)
-    size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
-    settings = {"training.micro_batch_size": size, "runtime.compile": is_compiled}
+    micro_batch_size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
+    settings = {"training.micro_batch_size": micro_batch_size, "runtime.compile": is_compiled}
     settings |= choose_memory_settings(config, runtime)
     result = run_candidate(overrides, settings, QUICK_BENCHMARK).result
     add_record(records, overrides, settings, result)
@@ -248,7 +250,7 @@ RunCheck = Callable[[RunConfig], list[str]]
 
 def _check_runs(workload: Workload, check_run: RunCheck) -> list[str]:
     """Check every run, reporting an error that several runs share only once."""
-    labelled = [
+    labelled_errors = [
         (f"{stage}: {run.label}", message)
         for stage, runs in workload.runs.items()
         for run in runs
@@ -256,9 +258,9 @@ def _check_runs(workload: Workload, check_run: RunCheck) -> list[str]:
     ]
     num_runs = len(workload.configs)
     return (
-        [message for _, message in labelled]
+        [message for _, message in labelled_errors]
         if num_runs == 1
-        else merge_job_errors(labelled, num_runs, all_jobs_label="every run")
+        else merge_job_errors(labelled_errors, num_runs, all_jobs_label="every run")
     )
 
 
@@ -294,22 +296,22 @@ def _collect_errors(check: Callable[[], object]) -> list[str]:
     return []
 
 
-def _check_shared_resources(workload: Workload, stage_forecasts: Sequence[Forecast], free: int) -> Iterator[str]:
+def _check_shared_resources(workload: Workload, stage_forecasts: Sequence[Forecast], free_bytes: int) -> Iterator[str]:
     """Check the token caches, the disk space, the launcher's limits and the time limits."""
     for runs in workload.runs.values():
         yield from check_data(runs)
-    needed = sum(f.disk_bytes for f in stage_forecasts) + max(f.working_bytes for f in stage_forecasts)
-    if needed > free:
+    required_bytes = sum(f.disk_bytes for f in stage_forecasts) + max(f.working_bytes for f in stage_forecasts)
+    if required_bytes > free_bytes:
         yield (
-            f"run.output_dir: needs {formatting.format_memory(needed)} of disk space, but only "
-            f"{formatting.format_memory(free)} is "
-            "free. Free some space, choose another folder, or store less (training.checkpoint_policy, dynamics)."
+            f"run.output_dir: needs {formatting.format_memory(required_bytes)} of disk space, but only "
+            f"{formatting.format_memory(free_bytes)} is free. Free some space, choose another folder, or store less "
+            "(training.checkpoint_policy, dynamics)."
         )
     if workload.cluster is not None:
         yield from load_cluster(workload.cluster).check_stages(workload.stages)
-    hours = {f.stage: f.hours_per_run for f in stage_forecasts}
+    hours_by_stage = {f.stage: f.hours_per_run for f in stage_forecasts}
     for stage in workload.stages:
-        hours_per_run = hours.get(stage.name)
+        hours_per_run = hours_by_stage.get(stage.name)
         if hours_per_run is not None and (reason := check_time_budget(stage.resources, 3600 * hours_per_run)):
             yield f"{stage.name}: {reason}"
 

@@ -1,4 +1,4 @@
-"""Export a recipe as a preset: a YAML file for `conf/experiment` that is selected with `experiment=NAME`."""
+"""Export a campaign's hyperparameters as a preset: a file for `conf/experiment`, selected with `experiment=NAME`."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from llama_c4.config.yaml_io import write_tree
 
 
 def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) -> str:
-    """Format overrides, except the seed, as the YAML text of a preset, using the values in the resolved config.
+    """Format a run's overrides, except the seed, as the YAML text of a preset.
 
     Args:
-        config_file: The resolved config of a run.
+        config_file: The run's resolved config, from which the values of the overridden keys are read.
     """
-    request = read_overrides(overrides)
+    parsed = read_overrides(overrides)
     settings = dataclasses.asdict(cast("Any", load_config(config_file)))
-    experiments = [o.value for group, o in request.choices.items() if group == "experiment"]
-    choices = {group: o.parse_value() for group, o in request.choices.items() if group != "experiment"}
+    experiments = [o.value for group, o in parsed.choices.items() if group == "experiment"]
+    choices = {group: o.parse_value() for group, o in parsed.choices.items() if group != "experiment"}
     defaults = [*experiments, *({f"override /{group}": choice} for group, choice in choices.items())]
     tree: dict[str, Any] = {"defaults": [*defaults, "_self_"]} if experiments else {"defaults": defaults}
-    for key in request.values:
+    for key in parsed.values:
         if key != "runtime.seed":
             set_dotted(tree, key, get_dotted(settings, key))
     return f"# @package _global_\n# {comment}\n{write_tree({k: v for k, v in tree.items() if v})}"

@@ -1,9 +1,9 @@
-"""Rank recipes by the losses of their runs and select the best. Does no I/O.
+"""Rank recipes (hyperparameter combinations) by the losses of their runs and select the best. Does no I/O.
 
 A recipe is complete, and gets a rank, once the run of each seed has finished with a finite loss on the full validation
-split. Its loss is the mean over seeds. Incomplete recipes come last, with the reasons, and are never promoted. Exactly
-equal losses are ordered by the tie-breaker keys (lower is better) and then by the order in the campaign file, so a
-ranking never depends on the order in which runs finish.
+split. Its loss is the mean over seeds. Incomplete recipes are listed last, with the reasons, and are never promoted.
+Exactly equal losses are ordered by the tie-breaker keys (lower is better) and then by the order in the campaign file,
+so a ranking never depends on the order in which runs finish.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Outcome:
 
     Attributes:
         recipe: The varied settings, without the seed.
-        loss: Loss on the full validation split after the last update, in nats per target; None if there is none.
+        loss: Loss on the full validation split after the last update, in nats per token; None if there is none.
         reason: The reason why there is no loss.
         is_final: True if a rerun would give the same outcome: the run has a loss, or it diverged.
         ties: Tie-breaker key → its value in the run's config.
@@ -49,7 +49,7 @@ class RankedRecipe:
         rank: Starts at 1; None for an incomplete recipe.
         loss: Mean over seeds; None for an incomplete recipe.
         losses: Seed → loss, for the runs that have a loss.
-        tie: The tie-break against the next recipe if their losses are equal; otherwise empty.
+        tie: If the next recipe has the same loss, a note on how the tie was broken; otherwise empty.
         reasons: Run label → the reason why that run has no loss.
     """
 
@@ -86,8 +86,8 @@ def rank_by_loss(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[Ra
         (incomplete if any(_explain_missing_loss(run) for run in runs) else complete).append(runs)
     ordered = sorted(complete, key=lambda runs: (_mean_loss(runs), *(_sort_key(runs[0].ties.get(key)) for key in ties)))
     ranked = [
-        _build_ranked_recipe(runs, number, _explain_tie(ties, runs, next_runs) if next_runs else "")
-        for number, (runs, next_runs) in enumerate(zip(ordered, [*ordered[1:], []], strict=False), start=1)
+        _build_ranked_recipe(runs, rank, _explain_tie(ties, runs, next_runs) if next_runs else "")
+        for rank, (runs, next_runs) in enumerate(zip(ordered, [*ordered[1:], []], strict=False), start=1)
     ]
     return ranked + [_build_ranked_recipe(runs, None, "") for runs in incomplete]
 
@@ -104,12 +104,13 @@ def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -
 
 def format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
     """Format the error for a stage with too few complete recipes, listing the runs without a loss."""
-    complete = sum(entry.rank is not None for entry in ranking)
+    num_complete = sum(entry.rank is not None for entry in ranking)
     missing = [f"{label}: {reason}" for entry in ranking for label, reason in entry.reasons.items()]
     listing = "".join(f"\n  {line}" for line in missing)
     return (
-        f"stages.{stage}: {complete} recipes are complete but promote.min_ok is {min_complete}, so none is promoted. "
-        f"Runs without a loss:{listing}\nRerun them with `llama-c4 resume` on the campaign's folder."
+        f"stages.{stage}: {num_complete} recipes have a loss for every seed, but promote.min_ok is {min_complete}, so "
+        f"nothing is promoted. Runs without a loss:{listing}\n"
+        "Rerun them with `llama-c4 resume` on the campaign's folder."
     )
 
 
@@ -144,11 +145,11 @@ def _explain_tie(ties: Sequence[str], better: Sequence[Outcome], worse: Sequence
     return "equal losses and tie-breakers; ordered as in the campaign file"
 
 
-def _build_ranked_recipe(runs: Sequence[Outcome], number: int | None, tie: str) -> RankedRecipe:
+def _build_ranked_recipe(runs: Sequence[Outcome], rank: int | None, tie: str) -> RankedRecipe:
     return RankedRecipe(
-        rank=number,
+        rank=rank,
         recipe=runs[0].recipe,
-        loss=None if number is None else _mean_loss(runs),
+        loss=None if rank is None else _mean_loss(runs),
         losses={run.seed: run.loss for run in runs if run.loss is not None and math.isfinite(run.loss)},
         tie=tie,
         reasons={run.label: reason for run in runs if (reason := _explain_missing_loss(run))},

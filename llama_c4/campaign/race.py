@@ -1,7 +1,8 @@
-"""The interim analyses of a race: after each round, eliminate recipes and decide which get more seeds.
+"""The interim analyses of a race: a stage that adds seeds in rounds and eliminates clearly worse recipes after each.
 
-Each analysis is stored as `look-N.json`, which is written once. It depends only on the runs' losses and the earlier
-analyses, so a selection job that is killed and restarted reaches the same result.
+A recipe is one hyperparameter combination. Each analysis is written once, to `look-N.json` for N seeds per recipe. It
+depends only on the runs' losses and the earlier analyses, so a selection job that is killed and restarted reaches the
+same result.
 """
 
 from __future__ import annotations
@@ -33,11 +34,12 @@ InterimAnalysis = Mapping[str, Any]
 """The contents of a `look-N.json` file.
 
 seeds     number of seeds per recipe
-noise     standard deviation across seeds and its degrees of freedom (null if infinite); null if nothing was tested
-needed    elimination threshold for two recipes with the pooled variance, in nats per target
-recipes   the recipes still racing, best first: `recipe`, `losses` by seed, `mean`, `goes_on` (true if it survives) and
-          `said` (the verdict as text); if eliminated, also the better recipes (`by`), the gap to the last of them
-          (`behind`) and the threshold for that gap (`needed`)
+noise     standard deviation across seeds (`sigma`) and its degrees of freedom (`freedom`, null if infinite); null if
+          no test was needed
+needed    loss gap that eliminates a recipe if the pooled variance is used, in nats per token
+recipes   the recipes that entered this analysis, best first: `recipe`, `losses` by seed, `mean`, `goes_on` (true if it
+          survives) and `said` (the verdict as text). An eliminated recipe also has the recipes that beat it (`by`),
+          its loss gap to the worst of them (`behind`) and the elimination threshold for that gap (`needed`)
 risk      the fields of `RaceRisk` and a `summary` of them; null or absent if it was not estimated
 next      the seeds that the survivors run next; empty if the race is over
 """
@@ -54,32 +56,32 @@ def list_survivors(analysis: InterimAnalysis) -> list[Recipe]:
     return [entry["recipe"] for entry in analysis["recipes"] if entry["goes_on"]]
 
 
-def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, number: int) -> InterimAnalysis | None:
-    """Compute and store the interim analysis after round `number`, or read it if it exists.
+def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, round_index: int) -> InterimAnalysis | None:
+    """Compute and store the interim analysis after a round, or read it if it is already stored.
 
     Returns:
-        That analysis, or the earlier one that ended the race. None if the stage is not a race.
+        The round's analysis or, if an earlier analysis ended the race, that analysis. None if the stage is not a race.
     Raises:
         TrainingError: Some runs are unfinished, or too few recipes are complete. Nothing was decided.
-        CheckpointError: The preceding selection has not been made.
+        CheckpointError: The round has no plan yet, because the preceding selection job has not succeeded.
     """
     rule = definition.stages[stage].promote
     if rule is None or rule.seeds is None:
         return None
     analyses, rounds = read_analyses(folder, stage, rule), definition.list_rounds(stage)
-    if analyses and (number < len(analyses) or not analyses[-1]["next"]):
-        return analyses[min(number, len(analyses) - 1)]
-    outcomes = read_outcomes(definition, folder, stage, rounds=number + 1)
+    if analyses and (round_index < len(analyses) or not analyses[-1]["next"]):
+        return analyses[min(round_index, len(analyses) - 1)]
+    outcomes = read_outcomes(definition, folder, stage, rounds=round_index + 1)
     if analyses:
         survivors = [serialize_recipe(recipe) for recipe in list_survivors(analyses[-1])]
         outcomes = [outcome for outcome in outcomes if serialize_recipe(outcome.recipe) in survivors]
     unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
     if unfinished and rule.min_ok is None:
         raise TrainingError(
-            f"stages.{stage}: a race does not replace the seed of a failed run, so it needs these runs:"
-            f"{''.join(unfinished)}\nRerun them with `llama-c4 resume` on the campaign's folder."
+            f"stages.{stage}: cannot compare the recipes until these runs finish (a race does not replace the seed of "
+            f"a failed run):{''.join(unfinished)}\nRerun them with `llama-c4 resume` on the campaign's folder."
         )
-    next_seeds = rounds[number + 1].seeds if number + 1 < len(rounds) else ()
+    next_seeds = rounds[round_index + 1].seeds if round_index + 1 < len(rounds) else ()
     ranking = rank_by_loss(outcomes, ties=rule.ties)
     if sum(ranked.rank is not None for ranked in ranking) < (min_complete := 1 if analyses else rule.min_complete):
         raise TrainingError(format_too_few_error(stage, ranking, min_complete))
@@ -93,7 +95,7 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, numb
 
 
 def format_risk(analyses: Sequence[InterimAnalysis]) -> list[str]:
-    """Return the latest summary of a race's risk, if any of its interim analyses has one."""
+    """Return the latest summary of the risk that the race loses a top recipe, as a list of at most one line."""
     return [analysis["risk"]["summary"] for analysis in analyses if analysis.get("risk")][-1:]
 
 
@@ -104,58 +106,58 @@ def eliminate_recipes(
 
     Args:
         ranking: The recipes still racing, ranked by all their runs so far.
-        first: The first interim analysis; None if this is the first.
+        first: The race's stored first analysis; None while that analysis is being computed.
         next_seeds: The seeds that the survivors would run next.
     """
     complete = {serialize_recipe(ranked.recipe): ranked for ranked in ranking if ranked.rank is not None}
-    seeds = max(len(ranked.losses) + len(ranked.reasons) for ranked in ranking)
+    num_seeds = max(len(ranked.losses) + len(ranked.reasons) for ranked in ranking)
     race = _build_race(rule, first, complete) if len(complete) > rule.top else None
     eliminated = {} if race is None else race.eliminate({name: ranked.losses for name, ranked in complete.items()})
     remaining = [name for name in complete if name not in eliminated]
     is_over = len(remaining) <= rule.top or not next_seeds
-    carried = remaining[: rule.max_promoted] if is_over else remaining
+    survivors = remaining[: rule.max_promoted] if is_over else remaining
     entries = []
     for ranked in ranking:
         name = serialize_recipe(ranked.recipe)
         entry: dict[str, Any] = {"recipe": ranked.recipe, "losses": ranked.losses, "mean": ranked.loss}
         if name in eliminated:
             entry |= asdict(eliminated[name]) | {"by": [complete[other].recipe for other in eliminated[name].by]}
-            gap, rivals = eliminated[name].behind, format_count(len(eliminated[name].by), "other")
+            gap, better_recipes = eliminated[name].behind, format_count(len(eliminated[name].by), "other")
             reason = "within the equivalence margin, " if race is not None and gap <= race.tie else ""
-            reason += f"worse than {rivals} by {gap:.4f} or more (threshold: {eliminated[name].needed:.4f})"
-        elif name in remaining and name not in carried:
-            reason = f"not significantly worse, but carry promotes only the {len(carried)} lowest means"
+            reason += f"worse than {better_recipes} by {gap:.4f} or more (threshold: {eliminated[name].needed:.4f})"
+        elif name in remaining and name not in survivors:
+            reason = f"not significantly worse, but promote.carry keeps only the {len(survivors)} lowest mean losses"
         elif name in remaining:
             best = "the best" if rule.top == 1 else f"among the best {rule.top}"
             reason = f"one of {len(remaining)} that may be {best}" if len(remaining) > rule.top else ""
         else:
             reason = "; ".join(f"{label}: {failure}" for label, failure in ranked.reasons.items())
-        survives = name in carried
+        survives = name in survivors
         state = "eliminated" if not survives else "promoted" if is_over else "continues"
-        verdict = f"{state} after {format_count(seeds, 'seed')}{reason and f': {reason}'}"
+        verdict = f"{state} after {format_count(num_seeds, 'seed')}{reason and f': {reason}'}"
         entries.append(entry | {"goes_on": survives, "said": verdict})
     return {
-        "seeds": seeds,
+        "seeds": num_seeds,
         "noise": None if race is None else _serialize_noise(race.noise),
-        "needed": None if race is None else race.pooled_margin(seeds),
+        "needed": None if race is None else race.pooled_margin(num_seeds),
         "recipes": entries,
         "risk": None if race is None else _build_risk_record(rule, len(race.initial_losses), race.noise),
         "next": [] if is_over else list(next_seeds),
     }
 
 
-def _build_race(rule: Promotion, first: InterimAnalysis | None, complete: Mapping[str, RankedRecipe]) -> Race:
+def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complete: Mapping[str, RankedRecipe]) -> Race:
     """Build the race with the recipes and the variance estimate of its first interim analysis."""
     losses = {name: ranked.losses for name, ranked in complete.items()}
     noise = _read_configured_noise(rule)
-    if first is not None:
+    if first_analysis is not None:
         losses = {
             serialize_recipe(entry["recipe"]): entry["losses"]
-            for entry in first["recipes"]
+            for entry in first_analysis["recipes"]
             if entry["mean"] is not None
         }
-        # Reading the stored estimate keeps a running race independent of the estimator.
-        noise = noise or Noise.from_sd(first["noise"]["sigma"], first["noise"]["freedom"])
+        # Reuse the stored estimate, so that a change to the estimator's code cannot affect a race in progress.
+        noise = noise or Noise.from_sd(first_analysis["noise"]["sigma"], first_analysis["noise"]["freedom"])
     return Race.begin(losses, top=rule.top, tie=rule.tie or TIE, risk=rule.risk or RISK, noise=noise)
 
 
@@ -167,21 +169,23 @@ def _read_configured_noise(rule: Promotion) -> Noise | None:
     return None if rule.noise is None else Noise.from_sd(rule.noise, rule.noise_freedom or math.inf)
 
 
-def _build_risk_record(rule: Promotion, recipes: int, noise: Noise) -> dict[str, Any]:
-    """Estimate the risk of the whole race, and name the settings that would meet `rule.risk`."""
+def _build_risk_record(rule: Promotion, num_recipes: int, noise: Noise) -> dict[str, Any]:
+    """Estimate the probability that the race loses a top recipe. If it exceeds `rule.risk`, suggest settings."""
     assert rule.seeds is not None
-    tie, target = rule.tie or TIE, rule.risk or RISK
-    risk = estimate_risk(recipes, rule.seeds, noise, top=rule.top, carry=rule.max_promoted, tie=tie, target=target)
-    total = f"{risk.total:.1%}" if risk.total >= 0.001 else "below 0.1%"
-    summary = (
-        f"risk of losing a true top-{rule.top} recipe, including the cut to {rule.max_promoted} by carry: {total} "
-        f"(assuming normal losses with sd {noise.sigma:.2g} for all {recipes} recipes, and the others worse by exactly "
-        f"{tie:g})"
+    tie, max_risk = rule.tie or TIE, rule.risk or RISK
+    risk = estimate_risk(
+        num_recipes, rule.seeds, noise, top=rule.top, carry=rule.max_promoted, tie=tie, target=max_risk
     )
-    if risk.total > target:
+    risk_text = f"{risk.total:.1%}" if risk.total >= 0.001 else "below 0.1%"
+    summary = (
+        f"risk of losing a true top-{rule.top} recipe, given that promote.carry keeps at most {rule.max_promoted}: "
+        f"{risk_text} (assuming normal losses with sd {noise.sigma:.2g} for all {num_recipes} recipes, and that the "
+        f"other recipes are worse by exactly {tie:g})"
+    )
+    if risk.total > max_risk:
         fixes = [f"carry: {risk.carry}"] if risk.carry else []
         fixes += [f"seeds: {[*rule.seeds, risk.seeds]}"] if risk.seeds else []
-        summary += f"; risk: {target:g} needs {' or '.join(fixes) or 'a larger tie'}"
+        summary += f"; to lower it to {max_risk:g}, set {' or '.join(fixes) or 'a larger promote.tie'}"
     return asdict(risk) | {"summary": summary}
 
 
@@ -206,22 +210,22 @@ def format_race_forecast(
         "if every race needs all its seeds": definition.num_slots,
     }
     for scenario, count_runs in scenarios.items():
-        runs = {forecast.stage: count_runs(forecast.stage) for forecast in stage_forecasts}
+        num_runs = {forecast.stage: count_runs(forecast.stage) for forecast in stage_forecasts}
         stage_hours = [
             None
             if forecast.hours_per_run is None
-            else runs[forecast.stage] * forecast.hours_per_run * max(1, gpus[forecast.stage])
+            else num_runs[forecast.stage] * forecast.hours_per_run * max(1, gpus[forecast.stage])
             for forecast in stage_forecasts
         ]
         hours = "" if None in stage_hours else f", {sum(filter(None, stage_hours)):.3g} {unit}"
-        yield f"{format_count(sum(runs.values()), 'run')}{hours} {scenario}"
+        yield f"{format_count(sum(num_runs.values()), 'run')}{hours} {scenario}"
     for name, seed_counts in races.items():
-        recipes, rule = definition.max_recipes(name), definition.stages[name].promote
-        if rule and recipes > rule.top and (noise := _read_configured_noise(rule)):
-            yield f"stages.{name}.promote: {_build_risk_record(rule, recipes, noise)['summary']}"
-        if rule and rule.noise is None and (recipes - 1) * (seed_counts[0] - 1) < 4:
+        num_recipes, rule = definition.max_recipes(name), definition.stages[name].promote
+        if rule and num_recipes > rule.top and (noise := _read_configured_noise(rule)):
+            yield f"stages.{name}.promote: {_build_risk_record(rule, num_recipes, noise)['summary']}"
+        if rule and rule.noise is None and (num_recipes - 1) * (seed_counts[0] - 1) < 4:
             yield (
-                f"stages.{name}.promote.seeds: {recipes} recipes with {seed_counts[0]} seeds give a poor estimate of "
-                "the seed variance, so eliminations will be slow. Start with more seeds, or set noise: 0.0035, the "
-                "standard deviation from an earlier study."
+                f"stages.{name}.promote.seeds: {num_recipes} recipes with {seed_counts[0]} seeds give a poor "
+                "estimate of the seed variance, so eliminations will be slow. Start with more seeds, or set "
+                "promote.noise to the standard deviation across seeds from an earlier study, such as 0.0035."
             )

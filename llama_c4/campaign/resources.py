@@ -1,8 +1,9 @@
 """Combine a campaign file with the launcher's settings.
 
-Training jobs get, from lowest to highest precedence: the launcher's files, the campaign's `resources`, the stage's
-`resources`, the command line. Selection jobs get the launcher's settings without those that size a training job, then
-`select_resources`. The result is stored with the campaign, so `resume` does not need the launcher's files.
+For training jobs, the sources from lowest to highest precedence are: the launcher's files, the campaign's `resources`,
+the stage's `resources`, the command line. Selection jobs, which only rank results, get the launcher's settings except
+the GPU, CPU, memory and time requests, overridden by `select_resources`. The merged settings are stored with the
+campaign, so `llama-c4 resume` does not need the launcher's files.
 """
 
 from __future__ import annotations
@@ -74,20 +75,24 @@ def configure_campaign(
         ConfigError: An override, the file or one of its runs is invalid.
     """
     job_settings = [override for override in overrides if is_job_setting(parse_key(override))]
-    overrides, others = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
-    if others:
-        raise ConfigError(f"{others[0]}: a campaign's runs are defined by its file. Add it to `overrides` there.")
+    overrides, run_overrides = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
+    if run_overrides:
+        raise ConfigError(
+            f"{run_overrides[0]}: a campaign's runs are defined by its file. Add it to `overrides` there."
+        )
     definition = open_definition(file, split_config_dirs(overrides)[0])
     folder = folder or outputs / "campaigns" / definition.name
-    choice = [override for override in overrides if parse_key(override) == GROUP]
+    launcher_choice = [override for override in overrides if parse_key(override) == GROUP]
     job_settings += list_custom_groups(overrides)
-    compose_hydra([*split_config_dirs(overrides)[0], *choice, *job_settings])  # reports errors once, not per stage
-    candidates = compose_candidates(definition, folder, hydra_overrides=[*choice, *job_settings])
-    config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *choice, *job_settings])
-    if default_launcher and not choice and config.hydra.runtime.choices[GROUP] == "basic":
-        choice = [f"{GROUP}={default_launcher}"]
+    compose_hydra(
+        [*split_config_dirs(overrides)[0], *launcher_choice, *job_settings]
+    )  # reports errors once, not per stage
+    candidates = compose_candidates(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
+    config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
+    if default_launcher and not launcher_choice and config.hydra.runtime.choices[GROUP] == "basic":
+        launcher_choice = [f"{GROUP}={default_launcher}"]
     launchers = {
-        name: read_launcher(overrides, [[*run.overrides, *choice, *job_settings] for run in runs])
+        name: read_launcher(overrides, [[*run.overrides, *launcher_choice, *job_settings] for run in runs])
         for name, runs in candidates.items()
     }
     backend, *other_backends = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
@@ -98,7 +103,7 @@ def configure_campaign(
     layers = _merge_resources(definition, backend, launchers)
     resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
     definition = _store_resources(definition, layers)
-    # These resources equal the stored ones, but remember the user's spelling for messages.
+    # Same values as the stored resources, but these also record how the user wrote each setting, for error messages.
     stages = [
         dataclasses.replace(stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECT]))
         for stage in build_stages(definition, on=backend)
@@ -113,20 +118,22 @@ def _merge_resources(
     definition: CampaignDefinition, backend: str, launchers: Mapping[str, LauncherSettings]
 ) -> dict[str, Layer]:
     """Return the settings of each stage's training jobs, and those of the selection jobs under the key `SELECT`."""
-    shared, layers = read_layer(backend, definition.resources, "resources."), {}
-    for name, (_, files, typed) in launchers.items():
-        if errors := check_keys(backend, files | typed):
+    campaign_layer, layers = read_layer(backend, definition.resources, "resources."), {}
+    for name, (_, files, command_line) in launchers.items():
+        if errors := check_keys(backend, files | command_line):
             raise ConfigError(*errors.values())
-        stage = read_layer(backend, definition.stages[name].resources, f"stages.{name}.resources.")
-        layers[name] = merge_layers(files, shared, stage, typed)
-    first = next(iter(launchers.values()))
-    training = merge_layers(first.files, first.typed)
-    selection = {field: setting for field, setting in training.items() if not _is_training_only(field)}
-    if (srun_args := selection.get("srun_args")) and isinstance(srun_args.value, list):
-        selection["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
-    if list_gpu_requests(training):
-        selection |= read_layer(backend, {"gpus": 0}, "select_resources.")
-    layers[SELECT] = merge_layers(selection, read_layer(backend, definition.select_resources, "select_resources."))
+        stage_layer = read_layer(backend, definition.stages[name].resources, f"stages.{name}.resources.")
+        layers[name] = merge_layers(files, campaign_layer, stage_layer, command_line)
+    launcher = next(iter(launchers.values()))
+    training_layer = merge_layers(launcher.files, launcher.typed)
+    selection_layer = {field: setting for field, setting in training_layer.items() if not _is_training_only(field)}
+    if (srun_args := selection_layer.get("srun_args")) and isinstance(srun_args.value, list):
+        selection_layer["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
+    if list_gpu_requests(training_layer):
+        selection_layer |= read_layer(backend, {"gpus": 0}, "select_resources.")
+    layers[SELECT] = merge_layers(
+        selection_layer, read_layer(backend, definition.select_resources, "select_resources.")
+    )
     return layers
 
 
@@ -136,13 +143,13 @@ def _is_training_only(name: str) -> bool:
 
 def _filter_srun_args(arguments: Sequence[Any]) -> list[str]:
     """Remove the options, and their values, that request resources which a selection job does not have."""
-    kept, keep = [], True
+    filtered, keep_option = [], True
     for argument in map(str, arguments):
         if argument.startswith("-"):
-            keep = not (_is_training_only(argument) or argument.startswith(("-c", "-G")))
-        if keep:
-            kept.append(argument)
-    return kept
+            keep_option = not (_is_training_only(argument) or argument.startswith(("-c", "-G")))
+        if keep_option:
+            filtered.append(argument)
+    return filtered
 
 
 def _store_resources(definition: CampaignDefinition, layers: Mapping[str, Layer]) -> CampaignDefinition:

@@ -1,6 +1,8 @@
-"""Collect a campaign's results: runs, rankings, selections, cost, and presets of the promoted recipes.
+"""Collect a campaign's results: runs, rankings, selections, cost, and presets (experiment files) of the best recipes.
 
-Everything is read from the campaign's folder on demand, so it also works while the campaign is running.
+A recipe is one hyperparameter combination. A race is a stage that adds seeds in rounds and eliminates recipes at an
+interim analysis after each round. Everything is read from the campaign's folder on demand, so results are also
+available while the campaign is running.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class StageResult:
     """The current results of a stage.
 
     Attributes:
-        rounds: Round name → its runs, each with its summary if it has a run folder. Unplanned rounds are absent.
+        rounds: Round name → (run, summary or None if not started) pairs. Rounds that have no plan yet are omitted.
         ranking: The current ranking. In a race, it uses the runs up to the latest interim analysis.
         analyses: The interim analyses of a race.
         selection: The stored selection; None until it is made, and for the last stage.
@@ -53,7 +55,7 @@ class StageResult:
 
     @property
     def late(self) -> list[RankedRecipe]:
-        """The recipes that were completed only after the selection, which ignores them."""
+        """The recipes whose runs finished only after the selection, too late to be promoted."""
         if self.selection is None:
             return []
         missing = [ranked["recipe"] for ranked in self.selection["missing"]]
@@ -77,7 +79,7 @@ class StageResult:
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """The total cost of some runs, including failed ones."""
+    """The total cost of some runs, including failed runs. `targets` is the number of tokens trained on."""
 
     runs: int
     targets: int
@@ -105,7 +107,7 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
 
 
 def assess_results(stages: Sequence[StageResult]) -> dict[str, StageSignificance]:
-    """Return stage name → significance tests. A race's promotions are not tested again, as it has its verdicts."""
+    """Return stage name → significance tests. A race's promotions are skipped, since the race already tested them."""
     return assess_significance(
         {stage.name: (stage.ranking, () if stage.analyses else stage.promoted) for stage in stages}
     )

@@ -1,8 +1,9 @@
 """The schema of a campaign file: a sequence of sweeps (stages), each with a rule that promotes its best recipes.
 
-A *recipe* is the set of values that a campaign varies: those of a stage's axes, and those promoted into the stage. All
-other settings are shared by the runs of a stage. A *race* is a stage that adds seeds in rounds and eliminates recipes
-at an interim analysis (a *look*) after each round; see `llama_c4.stats.race`.
+A *recipe* is one combination of the settings that a campaign varies: the stage's axes, and the settings promoted from
+the previous stage. All other settings are shared by the runs of a stage. A recipe is *complete* once it has a finite
+loss for every seed. A *race* is a stage that adds seeds in rounds and eliminates recipes at an interim analysis after
+each round; see `llama_c4.stats.race`.
 """
 
 from __future__ import annotations
@@ -37,19 +38,21 @@ class Promotion:
 
     Attributes:
         top: Number of recipes to promote.
-        keys: The keys of a recipe that are promoted; null means all. Recipes that agree on these keys count once, with
-            their best loss.
-        ties: Tie-breakers for equal losses. The lower value wins, and finally the recipe listed first in the file.
-        min_ok: Number of complete recipes required to promote any. Null means `top`; in a race it also requires every
-            run to have finished or diverged.
-        seeds: Makes the stage a race: the number of seeds per recipe at each interim analysis. Null means a single
-            analysis of all seeds.
-        tie: Race only: the equivalence margin, in nats per target. Null means 0.005.
-        risk: Race only: the probability of eliminating one of the true best `top` before `carry` applies. Null means
-            0.05.
-        carry: Race only: the maximum number of promoted recipes. Null means twice `top`.
-        noise: Race only: the standard deviation across seeds from an earlier study. Null estimates it at the first
-            interim analysis.
+        keys: The settings that are passed on to the next stage; null means all. Recipes that agree on these settings
+            count once, with their best loss.
+        ties: Tie-breaker keys. On equal losses, the recipe with the lower value of the first differing key wins. If no
+            key differs, the recipe listed first in the file wins.
+        min_ok: Minimum number of complete recipes; with fewer, nothing is promoted. Null means `top`, and in a race it
+            also requires every run to have finished or diverged.
+        seeds: If set, the stage is a race, and these are the cumulative numbers of seeds per recipe at its interim
+            analyses. Null ranks the recipes once, on all seeds.
+        tie: Race only: the equivalence margin, in nats per token. Null means 0.005.
+        risk: Race only: the allowed probability of wrongly eliminating one of the `top` truly best recipes. Truncation
+            to `carry` recipes is not counted. Null means 0.05.
+        carry: Race only: the maximum number of promoted recipes. If more survive, those with the lowest mean losses are
+            promoted. Null means twice `top`.
+        noise: Race only: the standard deviation of the loss across seeds, from an earlier study. If null, it is
+            estimated at the first interim analysis.
         noise_freedom: The degrees of freedom of `noise`. Null treats `noise` as exact.
     """
 
@@ -66,7 +69,7 @@ class Promotion:
 
     @property
     def min_complete(self) -> int:
-        """Number of complete recipes required to promote any."""
+        """Minimum number of complete recipes; with fewer, nothing is promoted."""
         return self.top if self.min_ok is None else self.min_ok
 
     @property
@@ -82,8 +85,8 @@ class StageDefinition:
     Attributes:
         overrides: Command-line overrides shared by all runs of the stage.
         axes: Key or config group → values. Every combination is run for every recipe promoted into this stage.
-        seeds: Each recipe is run once per seed and ranked by its mean loss. Null uses the campaign's seeds. A race that
-            needs more seeds counts up from the largest.
+        seeds: Each recipe is run once per seed and ranked by its mean loss. Null uses the campaign's seeds. If a race
+            needs more seeds, it uses the integers that follow the largest listed seed.
         resources: Resources of each job, overriding the campaign's.
         promote: The promotion rule; null for the last stage.
     """
@@ -129,8 +132,8 @@ class CampaignDefinition:
     def list_seeds(self, stage: str) -> tuple[int, ...]:
         """List a stage's seeds. For a race, these are all seeds up to the last interim analysis."""
         listed, promote = self.stages[stage].seeds or self.seeds or (), self.stages[stage].promote
-        missing = promote.seeds[-1] - len(listed) if listed and promote and promote.seeds else 0
-        return (*listed, *range(max(listed, default=0) + 1, max(listed, default=0) + 1 + missing))
+        num_missing = promote.seeds[-1] - len(listed) if listed and promote and promote.seeds else 0
+        return (*listed, *range(max(listed, default=0) + 1, max(listed, default=0) + 1 + num_missing))
 
     def list_rounds(self, stage: str) -> list[Round]:
         """List the rounds of a stage. Only a race has more than one."""
@@ -188,7 +191,7 @@ class CampaignDefinition:
         grid = [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
         previous = self.previous_stage(stage)
         inherited = self.possible_promotions(previous) if previous else [{}]
-        return [{**promoted, **point} for promoted in inherited for point in grid]
+        return [{**promoted, **axis_values} for promoted in inherited for axis_values in grid]
 
     def possible_promotions(self, stage: str) -> list[dict[str, Any]]:
         """List the distinct recipes that a stage could promote, restricted to the promoted keys."""
@@ -202,7 +205,7 @@ class CampaignDefinition:
         return self._count_recipes(stage, lambda rule: rule.max_promoted)
 
     def num_slots(self, stage: str) -> int:
-        """Return the maximum number of runs in a stage."""
+        """Return the maximum number of runs in a stage, which is the number of jobs to submit."""
         return self.max_recipes(stage) * len(self.list_seeds(stage))
 
     def min_runs(self, stage: str) -> int:

@@ -1,8 +1,8 @@
-"""The selection job between two stages, which promotes the best recipes. A selection is written once and is final.
+"""The selection job between two stages, which promotes the best recipes (hyperparameter combinations).
 
-The job starts when all runs of its stage have ended in any state, and checks itself whether enough recipes are
-complete. The selection is a single file from which the next stage's plan is derived, so a job that dies between the two
-writes, or is restarted, produces the same plan.
+The job starts when all runs of its stage have ended in any state, so it checks whether enough recipes have a loss for
+every seed. It writes selection.json once and never changes it, then derives the next stage's plan from that file. A job
+that dies between the two writes, or is restarted, therefore produces the same plan.
 """
 
 from __future__ import annotations
@@ -29,34 +29,42 @@ logger = get_logger(__name__)
 
 
 def select_slot(folder: Path, stage: str, slot: int) -> None:
-    """Select from the runs that `stage` (`select-NAME`) waited for, and write the plan of the next round or stage.
+    """Rank the runs that this selection job waited for, and write the plan of the next stage.
 
+    In a race (a stage that adds seeds in rounds) that is not decided yet, write the plan of the next round instead.
+
+    Args:
+        stage: The selection job's name, `select-NAME`, where NAME is the stage or round to rank.
+        slot: The job's index, which is unused because a selection is a single job.
     Raises:
         TrainingError: Too few recipes are complete. Nothing was decided.
         CheckpointError: The campaign folder is corrupt, or another process is selecting from the stage.
     """
     folder = Path(folder)
     definition = load_definition(folder / DEFINITION)
-    source, number = definition.locate_round(stage.removeprefix(SELECT))
-    next_stage, later_rounds = definition.next_stage(source), definition.list_rounds(source)[number + 1 :]
+    source_stage, round_index = definition.locate_round(stage.removeprefix(SELECT))
+    next_stage, later_rounds = (
+        definition.next_stage(source_stage),
+        definition.list_rounds(source_stage)[round_index + 1 :],
+    )
     assert next_stage is not None
-    with FolderLock(stage_folder(folder, source)):
-        analysis = analyse_round(definition, folder, source, number)
+    with FolderLock(stage_folder(folder, source_stage)):
+        analysis = analyse_round(definition, folder, source_stage, round_index)
         if analysis is not None and analysis["next"]:
-            keys = definition.recipe_keys(source)
-            runs = select_candidates(folder, source, list_survivors(analysis), keys=keys, seeds=analysis["next"])
+            keys = definition.recipe_keys(source_stage)
+            runs = select_candidates(folder, source_stage, list_survivors(analysis), keys=keys, seeds=analysis["next"])
             write_plan(folder, later_rounds[0].name, runs)
             return
-        for unneeded in later_rounds:
-            write_plan(folder, unneeded.name, [])
-        selection = read_selection(folder, source)
+        for skipped_round in later_rounds:
+            write_plan(folder, skipped_round.name, [])
+        selection = read_selection(folder, source_stage)
         if selection is None:
-            selection = build_selection(definition, folder, source)
-            write_json(selection_file(folder, source), selection)
+            selection = build_selection(definition, folder, source_stage)
+            write_json(selection_file(folder, source_stage), selection)
         keys, seeds = definition.inherited_keys(next_stage), definition.list_rounds(next_stage)[0].seeds
         runs = select_candidates(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
         write_plan(folder, next_stage, runs)
-    logger.info(f"{source} → {next_stage}: {len(selection['promoted'])} recipes promoted")
+    logger.info(f"{source_stage} → {next_stage}: {len(selection['promoted'])} recipes promoted")
 
 
 def build_selection(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str, Any]:
@@ -92,5 +100,7 @@ def read_selection(folder: Path, stage: str) -> Mapping[str, Any] | None:
         return None
     selection = read_json(path)
     if not isinstance(selection, dict) or not {"promoted", "ranks", "missing"} <= set(selection):
-        raise CheckpointError(f"{path}: not a valid selection. It was modified after it was written. Restore it.")
+        raise CheckpointError(
+            f"{path} is not a valid selection. It was modified after it was written; restore the original."
+        )
     return selection

@@ -1,4 +1,4 @@
-"""Test the significance of a campaign's rankings and promotions."""
+"""Test whether the loss differences between a campaign's recipes (hyperparameter combinations) are significant."""
 
 from __future__ import annotations
 
@@ -41,9 +41,12 @@ class StageSignificance:
 
     @property
     def remarks(self) -> list[str]:
-        """Notes that the table does not show: the source of a borrowed variance estimate, and the promotion cutoff."""
-        noise, lender = self.ranking.noise, self.ranking.noise_source
-        return [*([format_seed_variance(noise, lender)] if noise and lender else []), *filter(None, [self.decision])]
+        """Notes for the ranking table: the stage that supplied the seed variance, if another did, and `decision`."""
+        noise, source_stage = self.ranking.noise, self.ranking.noise_source
+        return [
+            *([format_seed_variance(noise, source_stage)] if noise and source_stage else []),
+            *filter(None, [self.decision]),
+        ]
 
     def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
         """Return a recipe's entry in the ranking, or None if the recipe is incomplete."""
@@ -51,7 +54,7 @@ class StageSignificance:
         return next((entry for entry in self.ranking.entries if entry.recipe == name), None)
 
     def to_dict(self) -> dict[str, Any]:
-        """Convert the findings to plain values."""
+        """Convert the findings to JSON values: ranking rows, seed variance, its source stage and summary sentences."""
         noise = None if self.ranking.noise is None else to_strict(asdict(self.ranking.noise))
         return {
             "places": self.ranking.rows(),
@@ -66,24 +69,26 @@ def assess_significance(
 ) -> dict[str, StageSignificance]:
     """Test the ranking and the promotions of every stage.
 
-    A stage that cannot estimate its seed variance uses the other stages' estimate with the most degrees of freedom.
+    If a stage cannot estimate its seed variance, it borrows the estimate that has the most degrees of freedom.
 
     Args:
         stages: Stage name → its ranking and its promoted recipes.
     """
-    ranked = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
+    recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
     losses = {
-        name: {label: entry.losses for label, entry in stage_values.items()} for name, stage_values in ranked.items()
+        name: {label: entry.losses for label, entry in recipes.items()} for name, recipes in recipes_by_stage.items()
     }
     variances = {
-        name: noise for name, stage_values in losses.items() if (noise := estimate_moderated_noise(stage_values))
+        name: noise for name, stage_losses in losses.items() if (noise := estimate_moderated_noise(stage_losses))
     }
-    source = max(variances, key=lambda name: variances[name].spread_freedom, default="")
+    source_stage = max(variances, key=lambda name: variances[name].spread_freedom, default="")
     results = {}
     for name, (_, promoted) in stages.items():
-        ranking = rank_recipes(losses[name], (variances[source], f"stage {source}") if source else None)
-        names = {serialize_recipe(entry.recipe): label for label, entry in ranked[name].items()}
-        results[name] = StageSignificance(ranking, names, _describe_cutoff(ranking, ranked[name], promoted))
+        ranking = rank_recipes(
+            losses[name], (variances[source_stage], f"stage {source_stage}") if source_stage else None
+        )
+        names = {serialize_recipe(entry.recipe): label for label, entry in recipes_by_stage[name].items()}
+        results[name] = StageSignificance(ranking, names, _describe_cutoff(ranking, recipes_by_stage[name], promoted))
     return results
 
 
@@ -103,11 +108,12 @@ def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
 
 
 def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
-    best = [
+    """Compare the worst promoted recipe with the best rejected recipe in a sentence; return "" if either is missing."""
+    promoted_labels = [
         next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)
         for partial_recipe in promoted
     ]
-    selected = [name for name in entries if name in best]
+    selected = [name for name in entries if name in promoted_labels]
     rejected = [
         name
         for name, entry in entries.items()
@@ -115,13 +121,13 @@ def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], prom
     ]
     if not selected or not rejected:
         return ""
-    a, b = ranking.losses[selected[-1]], ranking.losses[rejected[0]]
-    gap = fmean(b.values()) - fmean(a.values())
+    promoted_losses, rejected_losses = ranking.losses[selected[-1]], ranking.losses[rejected[0]]
+    gap = fmean(rejected_losses.values()) - fmean(promoted_losses.values())
     text = f"{selected[-1]} was promoted and {rejected[0]} was not"
     if (contrast := ranking.contrast(selected[-1], rejected[0])) is None:
         return (
             f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
-            f"{max_sd_for_significance(gap, len(a), len(b)):.4f}."
+            f"{max_sd_for_significance(gap, len(promoted_losses), len(rejected_losses)):.4f}."
         )
     estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
     return f"{text}: {estimate}, {'significant' if contrast.p < 0.05 else 'not significant'} ({format_test(contrast)})."

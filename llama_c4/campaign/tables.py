@@ -1,4 +1,7 @@
-"""The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file."""
+"""The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file.
+
+A recipe is one hyperparameter combination, and a race is a stage that eliminates recipes as it adds seeds.
+"""
 
 from __future__ import annotations
 
@@ -61,20 +64,20 @@ def _format_run_columns(status: SlotStatus, stages: Sequence[StageResult]) -> tu
         return "", "", "", formatting.escape_control_characters(first_line)
     run, summary = runs[status.slot]
     run_outcome = build_outcome(run, summary)
-    done = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)
+    progress = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)
     has_failed = status.state in ("failed", "diverged", "cancelled")
     reason = (run_outcome.reason or first_line) if has_failed else first_line
-    return done, formatting.format_loss(run_outcome.loss), run.label, formatting.escape_control_characters(reason)
+    return progress, formatting.format_loss(run_outcome.loss), run.label, formatting.escape_control_characters(reason)
 
 
 def format_rankings(stages: Sequence[StageResult]) -> str:
     """Format each stage's ranking with its promotions, tie-breaks and missing runs, followed by the total cost."""
     significance = assess_results(stages)
-    parts = [_format_stage_ranking(stage, significance[stage.name]) for stage in stages if stage.runs]
+    tables = [_format_stage_ranking(stage, significance[stage.name]) for stage in stages if stage.runs]
     cost = compute_cost(stages)
     hours = f"{cost.training_hours:.3g} hours of training, {cost.elapsed_hours:.3g} in total"
     return "\n\n".join(
-        [*parts, f"cost: {format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, {hours}"]
+        [*tables, f"cost: {format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, {hours}"]
     )
 
 
@@ -95,12 +98,15 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
                 remarks,
             )
         )
-    late = [f"finished after the selection, which is final: {format_recipe(entry.recipe)}" for entry in stage.late]
+    late_notes = [
+        f"not considered, because it finished after the selection: {format_recipe(entry.recipe)}"
+        for entry in stage.late
+    ]
     return "\n".join(
         [
             f"stage {stage.name}",
             align_columns(rows),
-            *late,
+            *late_notes,
             *format_risk(stage.analyses),
             *map(formatting.escape_control_characters, significance.sentences),
         ]

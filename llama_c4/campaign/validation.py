@@ -1,6 +1,7 @@
 """Error messages for a campaign file: pydantic's type and bound errors, and the rules that involve several keys.
 
-Each message starts with its dotted key. `candidates.py` checks that the campaign's runs are valid configurations.
+Each message starts with its dotted key. `schema.py` defines the terms recipe and race, and `candidates.py` checks that
+the campaign's runs are valid configurations.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _MISSING_HINTS = {
     "stages": "List the stages by name under stages:.",
     "top": "Set top: NUMBER, the number of recipes to promote.",
 }
-_RUN_FOLDERS = "the campaign chooses its run folders itself. Remove it."
+_RUN_KEY_ERROR = "run.* cannot be set in a campaign, which manages its run folders. Remove it."
 
 
 def format_schema_error(error: Any) -> str:
@@ -71,7 +72,10 @@ def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
     for axis, values in stage.axes.items():
         yield from _check_axis(f"{key}.axes.{axis}", axis, values)
         if axis in inherited:
-            yield f"{key}.axes.{axis}: also promoted into this stage. Remove it from the axes or from the promotion."
+            yield (
+                f"{key}.axes.{axis}: this setting is also promoted from the previous stage. Remove it from the axes "
+                "or from the previous stage's promote.keys."
+            )
     for varied in (*stage.axes, *inherited):
         if varied in fixed.values or varied in fixed.choices:
             yield f"{key}.overrides: sets {varied}, which this stage varies. Remove the override or stop varying it."
@@ -91,7 +95,10 @@ def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
         yield f"{key}: has no effect in the last stage. Remove it."
         return
     if unknown := [k for k in rule.keys or () if k not in campaign.recipe_keys(name)]:
-        yield f"{key}.keys: {', '.join(unknown)} not varied here. Choose from {', '.join(campaign.recipe_keys(name))}."
+        yield (
+            f"{key}.keys: {', '.join(unknown)} must be varied in this stage. "
+            f"Choose from {', '.join(campaign.recipe_keys(name))}."
+        )
         return
     yield from _check_distinct(f"{key}.keys", rule.keys)
     if rule.top > (limit := len(campaign.possible_promotions(name))):
@@ -99,38 +106,41 @@ def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
     if rule.min_complete > (limit := campaign.max_recipes(name)):
         yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
     yield from _check_race(campaign, name, rule)
-    for tie in rule.ties:
-        if to_schema_key(tie) not in leaves():
-            yield f"{key}.ties: unknown setting {tie}. Did you mean {suggest_keys(tie) or 'optim.lr'}?"
+    for tie_breaker in rule.ties:
+        if to_schema_key(tie_breaker) not in leaves():
+            yield f"{key}.ties: unknown setting {tie_breaker}. Did you mean {suggest_keys(tie_breaker) or 'optim.lr'}?"
 
 
 def _check_race(campaign: CampaignDefinition, name: str, rule: Promotion) -> Iterator[str]:
-    key, counts = f"stages.{name}.promote", rule.seeds
-    if counts is None:
+    key, seed_counts = f"stages.{name}.promote", rule.seeds
+    if seed_counts is None:
         for field in ("tie", "risk", "carry", "noise", "noise_freedom"):
             if getattr(rule, field) is not None:
-                yield f"{key}.{field}: applies only to a race. Add the seeds per interim analysis, as seeds: [3, 5, 8]."
+                yield f"{key}.{field}: applies only to a race. Remove it, or start a race by adding seeds: [3, 5, 8]."
         return
-    setting = f"{key}.seeds={format_value(list(counts))}"
-    if not counts or list(counts) != sorted(set(counts)):
+    setting = f"{key}.seeds={format_value(list(seed_counts))}"
+    if not seed_counts or list(seed_counts) != sorted(set(seed_counts)):
         yield f"{setting}: expected increasing seed counts, one per interim analysis, such as [3, 5, 8]."
-    elif counts[0] == 1:
+    elif seed_counts[0] == 1:
         yield f"{setting}: seed variance cannot be estimated from one seed. Start with at least 2, preferably 3."
-    elif (num_seeds := len(campaign.list_seeds(name))) > counts[-1]:
-        yield f"{setting}: does not use all {num_seeds} listed seeds. End with {num_seeds}, or set stages.{name}.seeds."
+    elif (num_seeds := len(campaign.list_seeds(name))) > seed_counts[-1]:
+        yield (
+            f"{setting}: does not use all {num_seeds} listed seeds. Make {num_seeds} the last count, or list fewer "
+            f"seeds in stages.{name}.seeds."
+        )
     if rule.noise is None and rule.noise_freedom is not None:
         yield f"{key}.noise_freedom: has no effect without noise. Set noise, or remove it."
     if rule.carry is not None and rule.carry < rule.top:
         yield f"{key}.carry={rule.carry}: expected at least top ({rule.top})."
     if rule.keys is not None:
-        yield f"{key}.keys: a race promotes whole recipes. Remove keys or seeds."
+        yield f"{key}.keys: a race promotes whole recipes. Remove promote.keys or promote.seeds."
 
 
 def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
     if axis == "runtime.seed":
         yield f"{key}: the seed is not part of a recipe. Use seeds: {format_value(list(values))}."
     elif axis.startswith("run."):
-        yield f"{key}: {_RUN_FOLDERS}"
+        yield f"{key}: {_RUN_KEY_ERROR}"
     elif to_schema_key(axis) not in leaves() and axis not in group_choices() and axis not in nullable_branches():
         similar = suggest_keys(axis)
         yield f"{key}: unknown setting or group {axis}. {f'Did you mean {similar}?' if similar else 'Remove it.'}"
@@ -145,12 +155,12 @@ def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
 
 def _check_overrides(key: str, overrides: tuple[str, ...]) -> Iterator[str]:
     """Reject overrides of the settings that a campaign controls. The others are checked when the runs are composed."""
-    request = read_overrides(overrides)
-    for override in (*request.hydra, *request.values.values(), *request.choices.values()):
+    parsed = read_overrides(overrides)
+    for override in (*parsed.hydra, *parsed.values.values(), *parsed.choices.values()):
         if override.key == "runtime.seed":
             yield f"{key}: {override.text}: seeds are listed separately. Use seeds: [{override.value}]."
         elif override.key.startswith("run."):
-            yield f"{key}: {override.text}: {_RUN_FOLDERS}"
+            yield f"{key}: {override.text}: {_RUN_KEY_ERROR}"
         elif override.key.startswith(("hydra/launcher", "hydra.launcher")):
             yield f"{key}: {override.text}: select the launcher on the command line, and put its settings in resources."
         elif override.key == "sweep" or (override.is_hydra and not is_job_setting(override.key)):
