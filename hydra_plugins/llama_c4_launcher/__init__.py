@@ -1,6 +1,7 @@
 """Hydra launcher plugins through which a sweeper runs llama_c4's training jobs.
 
-Hydra imports this module in every application of the environment, so it imports only Hydra and registers no configs.
+Hydra imports this module in every Hydra application of the Python environment, so it imports only Hydra and registers
+no configs.
 """
 
 from __future__ import annotations
@@ -16,14 +17,17 @@ from omegaconf import DictConfig
 
 
 class TrainingLauncher(Launcher):
-    """Train a sweeper's batches. Used directly for Hydra's basic launcher and for third-party launchers.
+    """Train the batches of trials that a sweeper proposes.
+
+    This base class stands in for Hydra's basic launcher and for third-party launchers. The subclasses differ only in
+    name: `hydra.launcher._target_` tells llama_c4 where to run the jobs.
 
     Jobs are stored as configurations rather than pickled functions, which lets them be requeued and resumed. An
-    arbitrary task function therefore cannot run here: the task must be llama_c4's `launch.search.search.Search`.
+    arbitrary task function therefore cannot run here: the task must be a `llama_c4.launch.search.search.Search`.
     """
 
     def __init__(self, **settings: Any) -> None:
-        """Accept the keys of `hydra.launcher`, which the task has already validated and applies itself."""
+        """Ignore the `hydra.launcher` settings: the task has already validated them and applies them itself."""
 
     def setup(self, *, hydra_context: HydraContext, task_function: TaskFunction, config: DictConfig) -> None:
         launch_trials = getattr(task_function, "launch_trials", None)
@@ -53,4 +57,4 @@ class DebugLauncher(TrainingLauncher):
 
 
 class PackedLauncher(TrainingLauncher):
-    """Train the compatible jobs of a batch together in this process."""
+    """Train the compatible jobs of a batch simultaneously in this process, batched on one device."""

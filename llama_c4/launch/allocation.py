@@ -23,7 +23,8 @@ def read_allocated_cores(environ: Mapping[str, str]) -> int | None:
 def limit_threads(cores: int | None, environ: MutableMapping[str, str]) -> None:
     """Cap `OMP_NUM_THREADS` at `cores`, keeping a smaller value that is already set.
 
-    Call this before importing torch. If a cluster does not bind jobs to cores, each job sees all cores of the node.
+    Without a cap, a job on a cluster that does not bind jobs to cores would start a thread for every core of the node.
+    Call this before importing torch.
     """
     requested = environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
     if cores is not None and not (requested.isdigit() and 0 < int(requested) <= cores):

@@ -18,7 +18,7 @@ logger = get_logger(__name__)
 
 
 class DebugCluster:
-    """A `Cluster` that runs its jobs inside `wait`."""
+    """A `Cluster` (launcher with a job queue) that runs its jobs inside `wait`."""
 
     is_local = True
 
@@ -53,11 +53,11 @@ class DebugCluster:
             for status in self.read_statuses(folder, [stage]):
                 if status.state != "pending":
                     continue
-                current = self.read_statuses(folder, stages)
-                blocker = find_blocker(stage, current)
+                all_statuses = self.read_statuses(folder, stages)
+                blocker = find_blocker(stage, all_statuses)
                 if blocker:
                     end_pending_job(folder, status, "cancelled", blocker)
-                elif is_ready(stage, current):
+                elif is_ready(stage, all_statuses):
                     logger.info(f"{log_prefix}starting {stage.name} {status.slot}")
                     self._run(folder, status)
 

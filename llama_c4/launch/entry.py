@@ -1,7 +1,8 @@
 """Entry points of a job's process: run one job and exit with a code that reflects its outcome.
 
-SLURM starts `slurm_job`; the local launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of
-training: 0 for success, 1 or 2 for failure, and 75 or 130 if the job was stopped and can resume.
+A job is identified by its folder, its stage and its slot (its index in the stage). SLURM starts `slurm_job`; the local
+launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of training: 0 for success, 1 or 2 for
+failure, and 75 or 130 if the job was stopped and can resume.
 """
 
 from __future__ import annotations
@@ -45,15 +46,15 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
 
     def train() -> int:
         with fast_torch_import():
-            import torch._dynamo  # noqa: F401  torch's optimizers import it
+            import torch._dynamo  # noqa: F401  imported now because torch's optimizers would import it later
 
             from llama_c4.run.train import run_training
 
         return run_training(job.config)
 
-    code = run_hydra_job(job, train)
-    if code:
-        raise SystemExit(code)
+    exit_code = run_hydra_job(job, train)
+    if exit_code:
+        raise SystemExit(exit_code)
 
 
 def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
@@ -68,33 +69,33 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     environ = os.environ
     job_id = environ["SLURM_JOB_ID"]
     array_id = environ.get("SLURM_ARRAY_JOB_ID")
-    job = job_id if array_id is None else f"{array_id}_{environ['SLURM_ARRAY_TASK_ID']}"
+    task_id = job_id if array_id is None else f"{array_id}_{environ['SLURM_ARRAY_TASK_ID']}"
     paths = SlotPaths(Path(folder), stage, slot)
     _redirect_output(paths.log)
-    previous = read_record(paths)
-    if previous is not None and previous.job == job and previous.state in SUCCESSFUL:
+    previous_record = read_record(paths)
+    if previous_record is not None and previous_record.job == task_id and previous_record.state in SUCCESSFUL:
         # SLURM 24 restarts a job that was preempted with a grace period, even if the job then ran to completion.
         logger.info("SLURM restarted this job, but it is already finished")
         return
-    attempt = begin(Path(folder), stage, slot, job=job)
+    attempt = begin(Path(folder), stage, slot, job=task_id)
     _log_attempt(attempt)
     limit_threads(read_allocated_cores(environ), os.environ)
     restarts, max_restarts = read_restart_count(environ), attempt.submission.resources.restarts or 0
     result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
     attempt.write(result)
     if result.state == "stopped":
-        result = _requeue_or_fail(attempt, result, job, restarts=restarts, max_restarts=max_restarts)
+        result = _requeue_or_fail(attempt, result, task_id, restarts=restarts, max_restarts=max_restarts)
     _exit_with(result)
 
 
 def _requeue_or_fail(
-    attempt: Attempt, result: AttemptResult, job: str, *, restarts: int, max_restarts: int
+    attempt: Attempt, result: AttemptResult, job_id: str, *, restarts: int, max_restarts: int
 ) -> AttemptResult:
-    """Requeue a stopped job, or mark it as failed if that is impossible. Its record already has the state `stopped`."""
+    """Requeue a job that is recorded as `stopped`. If it cannot be requeued, record it as failed."""
     if restarts >= max_restarts:
         failure = _fail_at_restart_limit(restarts)
     else:
-        reason = count_timeout(attempt, job) or requeue(job)
+        reason = count_timeout(attempt, job_id) or requeue(job_id)
         if not reason:
             logger.info("SLURM will restart this job unless it is cancelled")
             return result
@@ -121,7 +122,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     try:
         lock = FolderLock(paths.lock.parent, paths.lock.name)  # held until the process exits
     except FolderBusyError:
-        return  # already running: it was started by a driver that has since died
+        return  # the job is already running; an earlier launcher process started it and then died
     if was_cancelled(paths):
         lock.release()
         return

@@ -1,4 +1,7 @@
-"""A file-based job queue, shared by the launchers without a scheduler (`local` and `debug`)."""
+"""A file-based job queue, shared by the launchers without a scheduler (`local` and `debug`).
+
+The manifest lists the submitted jobs by stage and slot (index in the stage), and each job writes a status record.
+"""
 
 from __future__ import annotations
 

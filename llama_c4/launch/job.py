@@ -1,7 +1,8 @@
 """Run one attempt of a job inside its process, for any launcher, and record the outcome.
 
-A launcher passes only (call, folder, stage, slot). The job writes its record when it starts and when it ends, so its
-status can be read from the files alone.
+A launcher passes only the job folder, the stage and the slot (the job's index in the stage). The function to run and
+its settings are read from the folder's manifest. The job writes a status file (`SlotRecord`) when it starts and when it
+ends, so its status can be read without asking the scheduler.
 """
 
 from __future__ import annotations
@@ -59,6 +60,9 @@ class Attempt:
 def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int | None = None) -> Attempt:
     """Look up the job's submission and record the job as running.
 
+    Args:
+        job: The scheduler's job id; None for a launcher without a scheduler.
+        device: Index of the device that the local launcher assigned.
     Raises:
         CheckpointError: The manifest has no submission of this job.
     """
@@ -66,11 +70,11 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
     submission = find_latest_submission(read_manifest(paths.folder), stage, slot)
     if submission is None:
         raise CheckpointError(f"{folder}: the manifest has no job {slot} of stage {stage}. Submit it first.")
-    previous = read_record(paths)
+    previous_record = read_record(paths)
     record = SlotRecord(
         state="running",
         submission=submission.name,
-        starts=1 + (0 if previous is None else previous.starts),
+        starts=1 + (0 if previous_record is None else previous_record.starts),
         job=job,
         device=device,
         host=socket.gethostname(),
@@ -92,7 +96,11 @@ def was_cancelled(paths: SlotPaths) -> bool:
 
 
 def perform(start: Attempt) -> AttemptResult:
-    """Run the job's function. Exceptions are logged and converted to a result instead of propagating."""
+    """Run the job's function. Exceptions are logged and converted to a result instead of propagating.
+
+    Args:
+        start: The attempt that `begin` returned.
+    """
     paths = start.paths
     try:
         num_planned = count_planned_slots(paths)
@@ -128,14 +136,16 @@ def _stop_at_time_limit(submission: Submission) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _interpret_exit_code(code: object) -> AttemptResult:
-    if code in STOP_EXIT_CODES:
+def _interpret_exit_code(exit_code: object) -> AttemptResult:
+    if exit_code in STOP_EXIT_CODES:
         return AttemptResult(
-            "stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", int(str(code))
+            "stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", int(str(exit_code))
         )
-    if code in (None, 0):
+    if exit_code in (None, 0):
         return AttemptResult("succeeded")
-    return AttemptResult("failed", f"exit code {code}", code if isinstance(code, int) and 0 < code < 256 else 1)
+    return AttemptResult(
+        "failed", f"exit code {exit_code}", exit_code if isinstance(exit_code, int) and 0 < exit_code < 256 else 1
+    )
 
 
 def import_function(call: str) -> Callable[..., Any]:
@@ -146,7 +156,11 @@ def import_function(call: str) -> Callable[..., Any]:
 
 
 def check_code_version(submission: Submission) -> str:
-    """Return an error message if the code changed since submission and `code_change` forbids that; otherwise ""."""
+    """Compare the hash of the source code with the hash at submission (`submission.code`).
+
+    Returns:
+        An error message if the hashes differ and the launcher setting `code_change` is `refuse`; otherwise "".
+    """
     if compute_source_sha256() == submission.code:
         return ""
     message = f"the llama_c4 source code has changed since {submission.name} was submitted"

@@ -25,20 +25,20 @@ def show_all(outputs: Path) -> int:
 
 
 def show_jobs(folder: Path) -> int:
-    """Print a line for every job, and a summary; for an output directory, list the job folders below it."""
+    """Print one line per job and a summary. If `folder` only contains job folders, summarize each of them instead."""
     if not (folder / MANIFEST).exists() and _find_manifests(folder):
         return show_all(folder)
     cluster, stages = _load_job_folder(folder)
     statuses = cluster.read_statuses(folder, stages)
     for status in statuses:
-        log = SlotPaths(folder, status.stage, status.slot).log
+        log_path = SlotPaths(folder, status.stage, status.slot).log
         columns = [
             f"{status.stage} {status.slot}",
             status.job or "-",
             status.state,
             format_count(status.starts, "attempt"),
         ]
-        print("\t".join([*columns, str(log), status.reason.partition("\n")[0]]))
+        print("\t".join([*columns, str(log_path), status.reason.partition("\n")[0]]))
     print(summarize_states(statuses))
     return 0
 

@@ -1,8 +1,8 @@
 """The `local` launcher: run jobs concurrently on this machine, each on separate devices.
 
-Each job is a process in a separate session, so it survives the driver (the process that started it). Only the queue
-depends on the driver: running the same command again waits for the running jobs and starts the pending ones.
-`python -m llama_c4.launch.local FOLDER` runs a driver in the background.
+Each job is a process in a separate session, so it keeps running if the driver (the process that started it) dies.
+Pending jobs start only while a driver is alive: running the same command again waits for the running jobs and starts
+the pending ones. `python -m llama_c4.launch.local FOLDER` is the driver of a detached sweep.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ CANCEL_SECONDS = 60.0
 """Time that a cancelled job gets to save a checkpoint before it is killed."""
 
 JobKey = tuple[str, int]
+"""A job's stage and slot (its index in the stage)."""
 
 
 class LocalCluster:
@@ -103,8 +104,9 @@ class LocalCluster:
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
         """Start jobs as devices become free, until no job is running and none can start.
 
-        Only one process starts the jobs of a folder. Other waiting processes watch, and take over if it dies.
-        A job that a signal stopped is restarted by the next command, not by this one.
+        If several processes wait on the same folder, only the one that holds its lock starts jobs. The others monitor
+        them, and take over if that process dies. A job that was stopped by a signal is not restarted until the user
+        runs the command again.
         """
         queue, progress = _Queue(folder, stages), StatusLogger(log_prefix)
         lock: FolderLock | None = None
@@ -132,8 +134,8 @@ class _Queue:
         gpus = visible_gpus()
         gpus_per_job = max([stage.resources.num_gpus or 1 for stage in stages], default=1)
         self._gpus = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
-        limits = [stage.resources.slots for stage in stages if stage.resources.slots is not None]
-        self._num_devices = max(limits) if limits else max(1, len(self._gpus))
+        job_limits = [stage.resources.slots for stage in stages if stage.resources.slots is not None]
+        self._num_devices = max(job_limits) if job_limits else max(1, len(self._gpus))
         if job_gib := max((stage.resources.mem_gb or 0 for stage in stages), default=0):
             total_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
             self._num_devices = max(1, min(self._num_devices, int(total_gib / job_gib)))
@@ -169,7 +171,7 @@ class _Queue:
                 continue
             del self._children[status.stage, status.slot]
             paths = SlotPaths(self._folder, status.stage, status.slot)
-            record = read_record(paths)  # may be this process's, if the job is pending because it was resubmitted
+            record = read_record(paths)  # a job that began and was then resubmitted is also pending, so compare pids
             has_begun = record is not None and record.pid == process.pid
             if process.returncode and status.state == "pending" and not has_begun:
                 reason = f"exit code {process.returncode} during startup; see {paths.log}"
@@ -195,10 +197,10 @@ class _Queue:
         assert submission is not None
         command = [sys.executable, "-u", "-m", "llama_c4.launch.entry", str(self._folder.resolve()), stage.name]
         if stage.resources.submitit_folder is not None:
-            links = locate_submitit_folder(self._folder, stage.resources)
+            link_dir = locate_submitit_folder(self._folder, stage.resources)
             for stream in ("out",) if stage.resources.stderr_to_stdout else ("out", "err"):
                 with suppress(FileExistsError):
-                    (links / f"{submission.name}_{slot}_log.{stream}").symlink_to(paths.log.resolve())
+                    (link_dir / f"{submission.name}_{slot}_log.{stream}").symlink_to(paths.log.resolve())
         with paths.log.open("ab") as log_file:
             process = subprocess.Popen(
                 [*command, str(slot), "--device", str(device)],
@@ -224,9 +226,9 @@ class _Queue:
 
 def _can_progress(stages: Sequence[Stage], job_statuses: Sequence[SlotStatus]) -> bool:
     """Check whether any pending job is ready to start, or to be cancelled because of a failed dependency."""
-    waiting = {s.stage for s in job_statuses if s.state == "pending"}
+    pending_stages = {s.stage for s in job_statuses if s.state == "pending"}
     return any(
-        stage.name in waiting and (is_ready(stage, job_statuses) or find_blocker(stage, job_statuses))
+        stage.name in pending_stages and (is_ready(stage, job_statuses) or find_blocker(stage, job_statuses))
         for stage in stages
     )
 
@@ -259,10 +261,10 @@ def _read_local_pid(folder: Path, status: SlotStatus) -> int | None:
     return record.pid
 
 
-def _send_signal(pid: int | None, number: signal.Signals) -> None:
+def _send_signal(pid: int | None, signal_number: signal.Signals) -> None:
     if pid is not None:
         with suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signal_number)
 
 
 def main(argv: Sequence[str]) -> None:

@@ -21,7 +21,7 @@ def visible_gpus() -> list[str]:
     if CUDA in os.environ:
         return parse_visible_devices(os.environ[CUDA])
     if not has_nvidia:
-        # ROCr filters first; HIP numbers the remaining devices from 0.
+        # On AMD, ROCR_VISIBLE_DEVICES is applied first, and HIP numbers the remaining devices from 0.
         return [str(index) for index in range(len(parse_visible_devices(os.environ.get(ROCR, ""))))]
     listing = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, text=True).stdout
     gpus: list[str] = []
@@ -31,6 +31,6 @@ def visible_gpus() -> list[str]:
 
 
 def build_gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
-    """Return the environment variables that restrict a job to some of the `visible_gpus`."""
+    """Return the environment variables that restrict a job to `gpus`, a subset of the visible GPUs."""
     names = (CUDA, HIP) if HIP in os.environ or ROCR in os.environ else (CUDA,)
     return dict.fromkeys(names, ",".join(gpus))

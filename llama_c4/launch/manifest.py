@@ -1,7 +1,7 @@
-"""The submission log `manifest.jsonl`, with one line before and one line after each submission.
+"""The submission log `manifest.jsonl`, which gets one line before and one line after each submission.
 
-The first line holds a unique job name. If the second line is missing, the scheduler is queried for that name, so no
-job is submitted twice even if the submitting process dies.
+The line before holds a unique job name. If the submitting process dies before it writes the line after, the next
+command queries the scheduler for that name, so no job is submitted twice.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Submission:
         cluster: The launcher's name.
         stage: The stage's name. `num_slots`, `call`, `after`, `condition` and `resources` are copied from the `Stage`.
         slots: The submitted job indices; `slots[k]` is task k of the job array.
-        code: Hash of the source code at submission.
+        code: SHA-256 of llama_c4's source code at submission.
         step: Progress of the submission. An `abandoned` submission never became a job.
         slurm_cluster: The target cluster on a multi-cluster site; None means the submitting machine's cluster.
         job: The scheduler's job id, once submitted.
@@ -125,11 +125,11 @@ def read_manifest(folder: Path) -> list[Submission]:
         return []
     submissions: dict[str, Submission] = {}
     complete_lines, _, _ = path.read_bytes().rpartition(b"\n")  # ignore a partial line left by a killed writer
-    for number, text in enumerate(complete_lines.splitlines(), start=1):
+    for line_number, text in enumerate(complete_lines.splitlines(), start=1):
         try:
             _apply_event(json.loads(text), submissions)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise CheckpointError(f"{path}: line {number} is corrupt ({error}). Restore the file.") from error
+            raise CheckpointError(f"{path}: line {line_number} is corrupt ({error}). Restore the file.") from error
     return list(submissions.values())
 
 
@@ -145,10 +145,10 @@ def _apply_event(line: dict[str, Any], submissions: dict[str, Submission]) -> No
         return
     submission = submissions[line["name"]]
     if event == "cancelled":
-        changed = dataclasses.replace(submission, cancelled=submission.cancelled | set(line["slots"]))
+        updated = dataclasses.replace(submission, cancelled=submission.cancelled | set(line["slots"]))
     else:
-        changed = dataclasses.replace(submission, step=event, job=line.get("job", submission.job))
-    submissions[line["name"]] = changed
+        updated = dataclasses.replace(submission, step=event, job=line.get("job", submission.job))
+    submissions[line["name"]] = updated
 
 
 def count_submitted(folder: Path) -> int:

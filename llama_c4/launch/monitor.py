@@ -26,11 +26,11 @@ def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: 
     """
     num_before = count_submitted(folder)
     cluster.submit(folder, stages)
-    num_new, total = count_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
+    num_new, num_jobs = count_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
     command = f"llama-c4 jobs {quote_path(folder)}"
-    remark = "" if num_new == total else " (the others are pending, running or finished)"
+    remark = "" if num_new == num_jobs else " (the others are pending, running or finished)"
     hint = f"list them with `{command}`, and add --cancel to cancel them"
-    logger.info(f"{num_new} of {format_count(total, 'job')} submitted to {on}{remark}; {hint}")
+    logger.info(f"{num_new} of {format_count(num_jobs, 'job')} submitted to {on}{remark}; {hint}")
     statuses = cluster.read_statuses(folder, stages)
     if not cluster.is_local and (outdated := _list_outdated_settings(folder, stages, statuses)):
         hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
@@ -48,7 +48,7 @@ def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: 
 
 
 def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Sequence[SlotStatus]) -> list[str]:
-    """List the submitted settings of pending and running jobs that differ from the current settings."""
+    """List the settings that pending and running jobs were submitted with, where this command requests other values."""
     submissions, requested = read_manifest(folder), {stage.name: stage.resources for stage in stages}
     outdated: dict[str, None] = {}
     for status in statuses:

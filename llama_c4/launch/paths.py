@@ -19,7 +19,7 @@ MANIFEST = "manifest.jsonl"
 
 @dataclass(frozen=True)
 class SlotPaths:
-    """The paths of one job's files."""
+    """The paths of one job's files. `slot` is the job's index in its stage."""
 
     folder: Path
     stage: str
@@ -69,15 +69,15 @@ class SlotRecord:
 
 
 def jobs_folder(folder: Path) -> Path:
-    """Return submitit's default folder. It is flat, so that a job finds its files whatever its job id."""
+    """Return the default folder of submitit's files. It has no per-job subfolders, so its path needs no job id."""
     return folder / "jobs"
 
 
 def locate_submitit_folder(folder: Path, resources: LaunchConfig) -> Path:
     """Return the folder of the batch scripts and the scheduler's output.
 
-    The path ends before the first component with a placeholder such as `%j`. SLURM does not create folders, and the
-    file names contain the job id anyway.
+    A custom `submitit_folder` is truncated before its first component with a placeholder such as `%j`, because SLURM
+    does not create folders. The file names contain the job id anyway.
     """
     if resources.submitit_folder is None:
         return jobs_folder(folder)
@@ -140,4 +140,6 @@ def count_planned_slots(paths: SlotPaths) -> int | None:
     try:
         return len(plan["runs"])
     except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{paths.plan}: not a valid stage plan (expected a list of runs).") from error
+        raise CheckpointError(
+            f"{paths.plan} is not a valid stage plan (expected a list of runs). Restore it."
+        ) from error

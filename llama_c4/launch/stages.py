@@ -1,7 +1,7 @@
 """Stages of jobs, and the interface of the launchers that run them.
 
-A stage is a job array, and a *slot* is the index of one job (array task) in it. A job receives only (call, folder,
-stage, slot) and reads everything else from the folder, so it can be restarted at any time and resumes by itself.
+A stage is a job array, and a *slot* is the index of one job (array task) in it. A job needs only its folder, stage and
+slot, and reads everything else from the folder, so it can be restarted at any time and resumes by itself.
 
     FOLDER/manifest.jsonl                the submission log: one line before and one after each submission
     FOLDER/stages/NAME/plan.json         the work of the stage's jobs; may be written by an earlier stage
@@ -88,10 +88,10 @@ class Cluster(Protocol):
         """Return one message per known reason why these stages would be rejected or could never start."""
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
-        """Submit the jobs that are not in the manifest yet. Repeated calls never submit a job twice.
+        """Submit the jobs that are not in the manifest yet. Repeated calls never queue a job twice.
 
         Failed and cancelled jobs are resubmitted, and so are the stages that they blocked. Jobs that succeeded, were
-        skipped or diverged are done. In `stages`, each stage must come after its dependencies.
+        skipped or diverged are not resubmitted. In `stages`, each stage must come after its dependencies.
 
         Raises:
             TrainingError: The scheduler rejected a submission. The earlier submissions are in the manifest.
@@ -101,7 +101,7 @@ class Cluster(Protocol):
         """Read the status of every job from the scheduler and the files."""
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
-        """Return the slots that are running or will start without another command."""
+        """Return the slots of the jobs that are running, or that will start without any action by the user."""
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """Cancel all jobs that have not ended."""
@@ -110,12 +110,12 @@ class Cluster(Protocol):
         """Let the jobs continue after this process exits."""
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
-        """Block until every job has ended or needs another command. Log each status change after `log_prefix`."""
+        """Block until every job has ended or must be resubmitted. Log each status change, prefixed by `log_prefix`."""
 
 
 SUCCESSFUL = ("succeeded", "skipped")
 DONE = (*SUCCESSFUL, "diverged")
-"""States that are not resubmitted. A recipe that diverged would diverge again."""
+"""States that are not resubmitted. A run that diverged would diverge again."""
 ENDED = (*DONE, "failed", "cancelled")
 
 

@@ -33,7 +33,7 @@ def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
     indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
     entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]
     write_json(stage_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
-    if not copied_env:  # last: queued jobs need the values until the settings above are replaced
+    if not copied_env:  # delete last: queued jobs need these values until the settings file is replaced
         (stage_folder / ENV_FILE).unlink(missing_ok=True)
 
 

@@ -44,7 +44,7 @@ class WorkUnit:
         label: The unit's name in messages.
         call: `module:function`. The function returns its output as text, and must be safe to call again at any time.
         arguments: Keyword arguments of the function, as plain JSON values.
-        reads: The checkpoint or run folder that the unit reads. If its modification time changes, the unit runs again.
+        reads: The checkpoint or run folder that the unit reads. If it is modified, the next command reruns the units.
     """
 
     label: str
@@ -76,36 +76,41 @@ def run_work(
         ConfigError: The launcher's checks found that the jobs would be rejected.
         TrainingError: The scheduler rejected the jobs.
     """
-    cluster, names = load_cluster(on), list(work)
+    cluster, stage_names = load_cluster(on), list(work)
     plans = {
-        name: _distribute_units([u.serialized for u in work[name]], num_jobs if name == names[0] else 1)
-        for name in names
+        name: _distribute_units([u.serialized for u in work[name]], num_jobs if name == stage_names[0] else 1)
+        for name in stage_names
     }
     stages = [
-        Stage(name=name, num_slots=len(plans[name]), call=WORK_CALL, after=tuple(names[:i][-1:]), resources=launch)
-        for i, name in enumerate(names)
+        Stage(
+            name=name, num_slots=len(plans[name]), call=WORK_CALL, after=tuple(stage_names[:i][-1:]), resources=launch
+        )
+        for i, name in enumerate(stage_names)
     ]
     warn_about_idle_gpus(launch)
     if errors := cluster.check_stages(stages):
         raise ConfigError(*errors)
     digest = hashlib.sha256(json.dumps(plans).encode()).hexdigest()
-    folder = outputs / "jobs" / f"{names[0]}-{on}-{digest[:8]}"
+    folder = outputs / "jobs" / f"{stage_names[0]}-{on}-{digest[:8]}"
     for name, plan in plans.items():
         make_folders(folder, name)
         make_folder(_locate_result(folder, name, 0).parent)
         write_json(SlotPaths(folder, name, 0).plan, {"runs": plan})
-    units_text, jobs_text = format_count(len(work[names[0]]), "work unit"), format_count(len(plans[names[0]]), "job")
-    logger.info(f"{names[0]}: {units_text} in {jobs_text}")
+    units_text, jobs_text = (
+        format_count(len(work[stage_names[0]]), "work unit"),
+        format_count(len(plans[stage_names[0]]), "job"),
+    )
+    logger.info(f"{stage_names[0]}: {units_text} in {jobs_text}")
     statuses = submit_and_wait(folder, stages, on=on, cluster=cluster)
-    code, failed = collect_outcome(statuses)
+    exit_code, failed = collect_outcome(statuses)
     if statuses:
-        paths = [_locate_result(folder, names[-1], number) for number in range(len(work[names[-1]]))]
+        paths = [_locate_result(folder, stage_names[-1], number) for number in range(len(work[stage_names[-1]]))]
         print(*(path.read_text() for path in paths if path.exists()), sep="\n", flush=True)
     for status in failed:
         log = SlotPaths(folder, status.stage, status.slot).log
         log_hint = f"; see {log}" if log.exists() else ""
         logger.error(f"{status.stage} {status.slot}: {status.description}{log_hint}")
-    return code
+    return exit_code
 
 
 def do_units(folder: Path, stage: str, slot: int) -> None:
@@ -138,8 +143,8 @@ def do_units(folder: Path, stage: str, slot: int) -> None:
 def _distribute_units(units: Sequence[Mapping[str, Any]], num_jobs: int) -> list[list[dict[str, Any]]]:
     """Split the units into consecutive groups of nearly equal size, one per job."""
     numbered = [{"number": number, **unit} for number, unit in enumerate(units)]
-    jobs = min(num_jobs, len(units))
-    bounds = [len(units) * job // jobs for job in range(jobs + 1)]
+    num_groups = min(num_jobs, len(units))
+    bounds = [len(units) * group // num_groups for group in range(num_groups + 1)]
     return [numbered[first:end] for first, end in pairwise(bounds)]
 
 

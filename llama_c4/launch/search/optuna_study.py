@@ -14,12 +14,20 @@ from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.sweep import Job
 from llama_c4.launch.search.search_space import SearchSpace
 
-REFERENCE = "llama_c4_reference"
-"""The study attribute that holds one point and the recipe it had when the study began."""
+REFERENCE_TRIAL_ATTR = "llama_c4_reference"
+"""The study attribute that stores one trial's overrides and its resulting settings.
+
+On resume, that trial is composed again to detect whether the fixed (not searched) settings have changed.
+"""
 
 
-class History(NamedTuple):
-    """A stored study's number of ended trials, and the overrides and loss of each completed trial by number."""
+class StudyHistory(NamedTuple):
+    """The trials of a stored study.
+
+    Attributes:
+        num_ended: Number of trials in any terminal state.
+        completed: Trial number → (overrides, loss), for the trials that returned a loss.
+    """
 
     num_ended: int
     completed: dict[int, tuple[list[str], float]]
@@ -33,20 +41,20 @@ def seed_sampler(sweeper: DictConfig, offset: int = 0) -> None:
 
 
 def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
-    """List how the current fixed settings change the recipe of the reference point, except in newly searched keys."""
+    """List the fixed settings that changed since the study began, ignoring keys added to the search space."""
     try:
         config = space.plan(reference["point"], reference["number"]).config
     except ConfigError as error:
         return error.messages
-    added = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
+    added_keys = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
     changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
-    return [text for key, text in changes.items() if not added & {key, key.partition(".")[0]}]
+    return [text for key, text in changes.items() if not added_keys & {key, key.partition(".")[0]}]
 
 
-def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> History:
+def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> StudyHistory:
     """Requeue the stored study's interrupted trials, and reduce `sweeper.n_trials` to the number still missing.
 
-    Without this, the sweeper would abandon those trials and add `n_trials` new ones with every command.
+    Otherwise, each rerun of the command would abandon the interrupted trials and add `n_trials` new trials.
 
     Raises:
         ConfigError: The storage cannot be opened, or its study has another objective or other fixed settings.
@@ -71,17 +79,19 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Histo
             "Choose another name."
         )
     trials = study.trials
-    if REFERENCE not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
-        point, recipe = example.overrides[len(space.fixed) :], select_settings(example.config, "recipe")
-        study.set_user_attr(REFERENCE, {"point": point, "number": example.hydra_job_num, "recipe": recipe})
-    elif changes := _list_changes(study.user_attrs[REFERENCE], space):
+    if REFERENCE_TRIAL_ATTR not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
+        sampled_overrides, settings = example.overrides[len(space.fixed) :], select_settings(example.config, "recipe")
+        study.set_user_attr(
+            REFERENCE_TRIAL_ATTR, {"point": sampled_overrides, "number": example.hydra_job_num, "recipe": settings}
+        )
+    elif changes := _list_changes(study.user_attrs[REFERENCE_TRIAL_ATTR], space):
         raise ConfigError(
             f"hydra.sweeper.study_name={sweeper.study_name}: the stored trials used other fixed settings "
             f"({', '.join(changes)}). Restore them, or choose another study_name."
         )
     is_optuna_2 = optuna.__version__.startswith("2.")
     for trial in trials:
-        # Optuna 2's grid sampler would move a requeued trial to another cell. It revisits unfinished cells itself.
+        # Skip Optuna 2's grid trials: the sampler would give a requeued trial other values, and retries them anyway.
         if trial.state is TrialState.RUNNING and not (is_optuna_2 and "grid_id" in trial.system_attrs):
             set_state = storage.set_trial_state if is_optuna_2 else storage.set_trial_state_values
             set_state(trial._trial_id, TrialState.WAITING)
@@ -91,8 +101,8 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Histo
         if trial.state is TrialState.COMPLETE
     }
     sweeper.n_trials = max(0, sweeper.n_trials - len(completed))
-    if not any(
-        "grid_id" in trial.system_attrs for trial in trials
-    ):  # a grid sampler's seed determines the order of its cells
-        seed_sampler(sweeper, offset=len(trials))  # the original seed would propose the first points again
-    return History(sum(trial.state.is_finished() for trial in trials), completed)
+    # A sampler with the original seed would repeat its first trials. A grid sampler must keep its seed, which
+    # determines the order of the grid.
+    if not any("grid_id" in trial.system_attrs for trial in trials):
+        seed_sampler(sweeper, offset=len(trials))
+    return StudyHistory(sum(trial.state.is_finished() for trial in trials), completed)

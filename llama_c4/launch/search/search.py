@@ -1,7 +1,7 @@
 """Hyperparameter search: run the trials that a sweeper plugin, such as Optuna's, proposes.
 
-A search resumes by replay. A seeded sampler that sees the same losses proposes the same points, and a point whose run
-folder has a final loss is answered from that folder.
+A search resumes by replay. A seeded sampler that sees the same losses proposes the same trials again. If a trial's run
+folder already has a final loss, that loss is returned to the sampler without training.
 """
 
 from __future__ import annotations
@@ -55,16 +55,22 @@ RunBatch = Callable[[Sequence[Job]], tuple[int, list[str]]]
 
 @dataclass
 class _Trial:
-    """A proposed point. `job` is None if the point is invalid; `loss` is None if the job has no result."""
+    """A trial that the sweeper proposed.
+
+    Attributes:
+        overrides: The sampled values, as KEY=VALUE.
+        job: The job that trains the trial; None if the sampled values give an invalid config.
+        loss: The final validation loss; inf if the trial diverged or is invalid, and None if it has no result.
+    """
 
     number: int
-    point: Sequence[str]
+    overrides: Sequence[str]
     job: Job | None = None
     loss: float | None = None
 
 
 def _find_shared_dir(examples: Sequence[Job]) -> Path:
-    """Return the part of the output directory that does not depend on the point, or `outputs` if there is none."""
+    """Return the part of the output directory that all trials share, or `outputs` if there is none."""
     first, *others = dict.fromkeys(Path(job.config.run.output_dir) for job in examples)
     candidates = (first, *first.parents[:-1])
     return next((path for path in candidates if all(other.is_relative_to(path) for other in others)), Path("outputs"))
@@ -86,7 +92,7 @@ class Search:
         self._space, self._examples, self._resources = space, examples, launcher.resources
         self._has_fixed_name = len({job.config.run.name for job in examples}) == 1
         self._trials: list[_Trial] = []
-        self._jobs: dict[str, Job] = {}  # by recipe identity
+        self._jobs: dict[str, Job] = {}  # by config hash (`recipe_identity`)
         self._first_number = 0
 
         sweeper = config.hydra.sweeper
@@ -124,12 +130,14 @@ class Search:
     def _derive_name(self) -> str:
         """Derive the search's name from its study or its search space, ignoring the trial budget and the launcher."""
         sweeper = cast("dict[str, Any]", OmegaConf.to_container(self._config.hydra.sweeper))
-        content = [sweeper.get("storage"), sweeper.get("study_name")]
-        if not all(content):
+        hashed_values = [sweeper.get("storage"), sweeper.get("study_name")]
+        if not all(hashed_values):
             settings = {key: sweeper[key] for key in sweeper.keys() - {"n_trials", "n_jobs", "max_failure_rate"}}
             example = self._examples[0].config
-            content = [settings, self._space.arguments, recipe_identity(example), example.run.name]
-        return f"search-{hashlib.sha256(json.dumps(content, sort_keys=True, default=str).encode()).hexdigest()[:8]}"
+            hashed_values = [settings, self._space.arguments, recipe_identity(example), example.run.name]
+        return (
+            f"search-{hashlib.sha256(json.dumps(hashed_values, sort_keys=True, default=str).encode()).hexdigest()[:8]}"
+        )
 
     def _build_sweeper(self) -> Sweeper:
         with initialize_hydra(read_overrides(self._space.fixed).folders), importable_launch_directory():
@@ -177,14 +185,16 @@ class Search:
         logger.info(
             f"study {sweeper.study_name}: {format_count(len(completed), 'completed trial')}, {sweeper.n_trials} to run"
         )
-        for number, (point, loss) in completed.items():
-            self._trials.append(trial := _Trial(number, point, loss=loss))
-            with suppress(ConfigError):  # an invalid point has no run folder
+        for number, (overrides, loss) in completed.items():
+            self._trials.append(trial := _Trial(number, overrides, loss=loss))
+            with suppress(ConfigError):  # an invalid trial has no run folder
                 trial.job = self._plan(trial)
 
-    def launch_trials(self, points: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
-        """Train the points that have no result yet, and return one result per point."""
-        trials = [_Trial(number, point) for number, point in enumerate(points, self._first_number + initial_job_idx)]
+    def launch_trials(self, batch: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
+        """Train the trials (given by their overrides) that have no result yet, and return one result per trial."""
+        trials = [
+            _Trial(number, overrides) for number, overrides in enumerate(batch, self._first_number + initial_job_idx)
+        ]
         for trial in trials:
             try:
                 trial.job = self._plan(trial)
@@ -197,8 +207,8 @@ class Search:
         return [self._collect(trial, failures) for trial in trials]
 
     def _plan(self, trial: _Trial) -> Job:
-        """Plan a trial with a separate run folder. A repeated point reuses the earlier trial's job."""
-        job = self._space.plan(trial.point, trial.number)
+        """Plan a trial's job, with a separate run folder. A trial that repeats an earlier config reuses that job."""
+        job = self._space.plan(trial.overrides, trial.number)
         identity, config = recipe_identity(job.config), cast("Any", job.config)
         if identity not in self._jobs:
             if config.run.name is not None and (self._has_fixed_name or self._is_taken(run_folder(config), identity)):
@@ -207,11 +217,12 @@ class Search:
         return self._jobs[identity]
 
     def _is_taken(self, folder: Path, identity: str) -> bool:
+        """Check whether another trial, or an existing run with another config hash, uses a run folder."""
         if any(run_folder(job.config) == folder for job in self._jobs.values()):
             return True
         try:
             return recipe_identity(load_config(folder)) != identity
-        except UserError:  # no run yet, or a corrupt run that training reports
+        except UserError:  # the folder has no run yet, or a corrupt run, which training will report
             return False
 
     def _train(self, jobs: Sequence[Job]) -> list[str]:
@@ -219,11 +230,11 @@ class Search:
         pending = [job for job in jobs if job.config.run.on_finished == "restart" or read_loss(job.config) is None]
         if not pending:
             return []
-        # A cluster finds its earlier submission by the whole batch, and skips the jobs that have ended.
-        code, failures = self._run_batch(pending if self._resources is None else jobs)
-        if code in STOP_EXIT_CODES:
-            raise SystemExit(code)
-        is_detached = self._resources is not None and self._resources.detach and not code
+        # A launcher with a queue gets the whole batch, whose hash locates its earlier submission. It skips done jobs.
+        exit_code, failures = self._run_batch(pending if self._resources is None else jobs)
+        if exit_code in STOP_EXIT_CODES:
+            raise SystemExit(exit_code)
+        is_detached = self._resources is not None and self._resources.detach and not exit_code
         if is_detached and any(read_loss(job.config) is None for job in pending):
             logger.info(
                 "the search needs these results to continue; run the same command again when the jobs have ended"
@@ -232,8 +243,8 @@ class Search:
         return failures
 
     def _collect(self, trial: _Trial, failures: Sequence[str]) -> JobReturn:
-        job, name = trial.job, f"trial {trial.number} ({' '.join(trial.point)})"
-        result = JobReturn(overrides=list(trial.point), status=JobStatus.COMPLETED)
+        job, name = trial.job, f"trial {trial.number} ({' '.join(trial.overrides)})"
+        result = JobReturn(overrides=list(trial.overrides), status=JobStatus.COMPLETED)
         result.return_value = trial.loss = math.inf if job is None else read_loss(job.config)
         if job is None:
             return result
@@ -253,12 +264,16 @@ class Search:
         return result
 
     def _report_best(self) -> None:
-        total = format_count(len(self._trials), "trial")
+        trial_count = format_count(len(self._trials), "trial")
         finite = [trial for trial in self._trials if trial.loss is not None and math.isfinite(trial.loss)]
         if not finite:
-            raise TrainingError(f"no finite loss in {total}: all diverged, failed or were invalid.")
+            raise TrainingError(
+                f"the search found no finite loss in {trial_count}: all diverged, failed or were invalid."
+            )
         best = min(finite, key=lambda trial: cast("float", trial.loss))
-        print(f"best of {total}: trial {best.number} ({' '.join(best.point)}), validation loss {best.loss:.4f}")
+        print(
+            f"best of {trial_count}: trial {best.number} ({' '.join(best.overrides)}), validation loss {best.loss:.4f}"
+        )
         # A stored study may have trials of other commands, whose folders are unknown.
         if best.job is not None and run_folder(best.job.config).is_dir():
             print(f"run folder: {run_folder(best.job.config)}")

@@ -1,4 +1,4 @@
-"""Split a search's overrides into searched and fixed ones, and validate the space on example points."""
+"""Split a search's overrides into searched and fixed ones, and validate the search space on example trials."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from llama_c4.config.sweep import Job, expand_sweep, plan_jobs
 from llama_c4.run.estimate import check_job
 
 NUM_ATTEMPTS = 12
-"""The number of random points tried in order to find a valid one."""
+"""The number of random trials that are sampled in order to find a valid trial."""
 _NEEDLESS_QUOTES = re.compile(r"(?<![^,(])'(?!(?:null|true|false|inf|nan)')([a-z_]\w*)'(?![^,)])", re.IGNORECASE)
 
 
@@ -39,20 +39,25 @@ class Dimension:
 
 @dataclass(frozen=True)
 class SearchSpace:
-    """The searched keys, and the fixed overrides, which bypass the sweeper so that it cannot reformat them."""
+    """The search space of a sweeper plugin.
+
+    Attributes:
+        dimensions: Searched key → its distribution.
+        fixed: The overrides that all trials share. They are not passed to the sweeper, which would reformat them.
+    """
 
     dimensions: dict[str, Dimension]
     fixed: list[str]
 
     @property
     def arguments(self) -> list[str]:
-        """Return the overrides for `Sweeper.sweep`."""
+        """The overrides to pass to `Sweeper.sweep`."""
         return [f"{key}={dimension.distribution}" for key, dimension in self.dimensions.items()]
 
-    def plan(self, point: Sequence[str], number: int) -> Job:
-        """Plan the trial with the sampled overrides `point`, or raise ConfigError if it is invalid."""
+    def plan(self, overrides: Sequence[str], number: int) -> Job:
+        """Plan the job of trial `number` from its sampled overrides. Raises ConfigError if they are invalid."""
         prefixes = {key: dimension.prefix for key, dimension in self.dimensions.items()}
-        sampled = [prefixes.get(override.partition("=")[0], "") + override for override in point]
+        sampled = [prefixes.get(override.partition("=")[0], "") + override for override in overrides]
         try:
             (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_job, job_nums=[number])
         except ConfigError as error:
@@ -61,16 +66,16 @@ class SearchSpace:
             raise ConfigError(
                 "evaluation.full_at_end=false: a search needs each trial's final validation loss. Set it to true."
             )
-        return Job(0, job.overrides, " ".join(point), job.config, number)
+        return Job(0, job.overrides, " ".join(overrides), job.config, number)
 
 
 def read_search_space(overrides: Sequence[str]) -> SearchSpace:
     """Parse overrides, including those from `hydra.sweeper.params`; raise ConfigError if one is malformed."""
-    request, folders = read_overrides(overrides), split_config_dirs(overrides)[0]
-    if request.errors:
-        raise ConfigError(*request.errors)
-    dimensions, fixed = {}, [*folders, *(override.text for override in request.hydra)]
-    for override in request.task:
+    parsed_overrides, folders = read_overrides(overrides), split_config_dirs(overrides)[0]
+    if parsed_overrides.errors:
+        raise ConfigError(*parsed_overrides.errors)
+    dimensions, fixed = {}, [*folders, *(override.text for override in parsed_overrides.hydra)]
+    for override in parsed_overrides.task:
         parsed = override.parse()
         if not parsed.is_sweep_override():
             fixed.append(override.text)
@@ -88,7 +93,7 @@ def read_search_space(overrides: Sequence[str]) -> SearchSpace:
 
 
 def _list_numeric_examples(override: Override, text: str) -> list[str]:
-    """List evenly spaced values inside an interval or range, whose end points need not be valid."""
+    """List evenly spaced values from inside an interval or range, since its endpoints may be invalid values."""
     sweep = override.value()
     fractions = [(index + 0.5) / NUM_ATTEMPTS for index in range(NUM_ATTEMPTS)]
     if isinstance(sweep, RangeSweep):
@@ -118,37 +123,37 @@ def plan_examples(space: SearchSpace) -> list[Job]:
     rng = random.Random(0)
     outcomes: dict[tuple[str, ...], Job | ConfigError] = {}
 
-    def find_valid(pinned: dict[str, str]) -> list[ConfigError]:
-        """Try random points with the pinned values, and return their errors if none is valid."""
+    def sample_until_valid(fixed_values: dict[str, str]) -> list[ConfigError]:
+        """Sample trials with the given values until one is valid. Return [] on success, or else all their errors."""
         errors = []
         for _ in range(NUM_ATTEMPTS):
-            values = {key: rng.choice(dimension.examples) for key, dimension in space.dimensions.items()} | pinned
-            point = tuple(f"{key}={value}" for key, value in values.items())
-            if point not in outcomes:
+            values = {key: rng.choice(dimension.examples) for key, dimension in space.dimensions.items()} | fixed_values
+            overrides = tuple(f"{key}={value}" for key, value in values.items())
+            if overrides not in outcomes:
                 try:
-                    outcomes[point] = space.plan(point, len(outcomes))
+                    outcomes[overrides] = space.plan(overrides, len(outcomes))
                 except ConfigError as error:
-                    outcomes[point] = error
-            if isinstance(outcome := outcomes[point], Job):
+                    outcomes[overrides] = error
+            if isinstance(outcome := outcomes[overrides], Job):
                 return []
             errors.append(outcome)
         return errors
 
-    def list_shared(errors: Sequence[ConfigError]) -> list[str]:
+    def list_common_messages(errors: Sequence[ConfigError]) -> list[str]:
         return [
             text for first in errors[:1] for text in first.messages if all(text in error.messages for error in errors)
         ]
 
-    if errors := find_valid({}):
+    if errors := sample_until_valid({}):
         raise ConfigError(
-            *list_shared(errors)
+            *list_common_messages(errors)
             or [
-                f"{' '.join(space.arguments)}: none of {len(outcomes)} example points is valid. Narrow the search "
+                f"{' '.join(space.arguments)}: none of {len(outcomes)} example trials is valid. Narrow the search "
                 f"space; for integers use choice(...), range(...) or int(interval(...)). First error: {errors[0]}"
             ]
         )
     for key, dimension in space.dimensions.items():
         for value in dimension.examples if dimension.is_choice else (dimension.examples[0], dimension.examples[-1]):
-            if (shared := list_shared(find_valid({key: value}))) and dimension.is_choice:
-                raise ConfigError(*shared)
+            if (common_messages := list_common_messages(sample_until_valid({key: value}))) and dimension.is_choice:
+                raise ConfigError(*common_messages)
     return [outcome for outcome in outcomes.values() if isinstance(outcome, Job)]

@@ -37,8 +37,7 @@ def check_plugin(config: DictConfig, kind: str) -> None:
     if plugin is None:
         raise ConfigError(
             f"hydra.{kind}._target_={format_value(target)}: not an installed {kind} plugin. "
-            f"Install the plugin and select it "
-            f"with hydra/{kind}=NAME."
+            f"Install the plugin and select it with hydra/{kind}=NAME."
         )
     parameters = inspect.signature(plugin).parameters
     valid_keys = list(parameters)
@@ -48,9 +47,9 @@ def check_plugin(config: DictConfig, kind: str) -> None:
     for key in map(str, node):
         if key not in valid_keys and not key.startswith("_"):
             similar = get_close_matches(key, valid_keys, n=1)
-            fix = f"Use one of {', '.join(valid_keys)}, or select another plugin with hydra/{kind}=NAME."
-            fix = f"Did you mean hydra.{kind}.{similar[0]}?" if similar else fix
-            errors.append(f"hydra.{kind}.{key}: not a setting of {plugin.__name__}. {fix}")
+            hint = f"Use one of {', '.join(valid_keys)}, or select another plugin with hydra/{kind}=NAME."
+            hint = f"Did you mean hydra.{kind}.{similar[0]}?" if similar else hint
+            errors.append(f"hydra.{kind}.{key}: not a setting of {plugin.__name__}. {hint}")
     if errors:
         raise ConfigError(*errors)
 
@@ -72,9 +71,11 @@ def check_sweeper(config: DictConfig) -> None:
             errors.append(
                 f"hydra/sweeper=optuna: Hydra {hydra.__version__} needs hydra-optuna-sweeper 1.4. Upgrade it."
             )
-        rate, direction = settings.get("max_failure_rate", 0), settings.get("direction", "minimize")
-        if not isinstance(rate, int | float) or not 0 <= rate <= 1:
-            errors.append(f"hydra.sweeper.max_failure_rate={format_value(rate)}: expected a number from 0 to 1.")
+        failure_rate, direction = settings.get("max_failure_rate", 0), settings.get("direction", "minimize")
+        if not isinstance(failure_rate, int | float) or not 0 <= failure_rate <= 1:
+            errors.append(
+                f"hydra.sweeper.max_failure_rate={format_value(failure_rate)}: expected a number from 0 to 1."
+            )
         sampler = settings.get("sampler") or {}
         if (seed := sampler.get("seed")) is not None and not (isinstance(seed, int) and 0 <= seed < 2**32):
             errors.append(
@@ -97,7 +98,7 @@ def check_sweeper(config: DictConfig) -> None:
 
 
 def check_same_sweeper(config: DictConfig, job_config: DictConfig, label: str) -> None:
-    """Reject sweeper settings in the files of a swept group, which are read only after the sweeper has started."""
+    """Reject sweeper settings in a swept config file, because the sweeper is set up before such files are read."""
     settings, job_settings = (
         cast("dict[str, Any]", OmegaConf.to_container(full.hydra.sweeper)) for full in (config, job_config)
     )

@@ -39,7 +39,10 @@ _SUPPORTED_PREFIXES = (
     *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
     "hydra.job.override_dirname",
 )
-"""Prefixes of the keys that a launcher file may change for analyses and evaluations. Jobs inherit `env_copy`."""
+"""Prefixes of the keys that a launcher file may change for analyses and evaluations.
+
+`hydra.job.env_copy` needs no special handling, because the jobs inherit the environment.
+"""
 
 
 def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[list[str], list[str]]:
@@ -51,25 +54,25 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
         ConfigError: Another Hydra setting is overridden, several launchers are given, or a custom config group
             changes a run setting.
     """
-    launcher, others, errors = [], [], []
-    custom = list_custom_groups(overrides)
+    launcher_overrides, other_overrides, errors = [], [], []
+    custom_groups = list_custom_groups(overrides)
     for override in overrides:
         key = parse_key(override)
-        if (key == GROUP or override in custom) and set(override) & set(",("):
+        if (key == GROUP or override in custom_groups) and set(override) & set(",("):
             errors.append(f"{override}: expected one launcher.")
-        elif key == GROUP or override in custom or is_launcher_setting(override) or is_config_dir_arg(override):
-            launcher.append(override)
+        elif key == GROUP or override in custom_groups or is_launcher_setting(override) or is_config_dir_arg(override):
+            launcher_overrides.append(override)
         elif key.startswith(("hydra.", "hydra/")):
             errors.append(f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER}*.")
         else:
-            others.append(override)
+            other_overrides.append(override)
     if errors:
         raise ConfigError(*errors)
-    if custom:
-        _reject_run_settings(split_config_dirs(overrides)[0], custom)
-    if on is not None and GROUP not in map(parse_key, launcher):
-        launcher.append(f"{GROUP}={on}")
-    return launcher, others
+    if custom_groups:
+        _reject_run_settings(split_config_dirs(overrides)[0], custom_groups)
+    if on is not None and GROUP not in map(parse_key, launcher_overrides):
+        launcher_overrides.append(f"{GROUP}={on}")
+    return launcher_overrides, other_overrides
 
 
 def list_custom_groups(overrides: Sequence[str]) -> list[str]:
@@ -77,18 +80,20 @@ def list_custom_groups(overrides: Sequence[str]) -> list[str]:
     return [choice.text for group, choice in read_overrides(overrides).choices.items() if group not in group_choices()]
 
 
-def _reject_run_settings(folders: Sequence[str], choices: Sequence[str]) -> None:
+def _reject_run_settings(config_dirs: Sequence[str], choices: Sequence[str]) -> None:
     """Raise ConfigError if the files that `choices` load set a run setting, even to its default value."""
-    composition = compose_command([*folders, *choices])
+    composition = compose_command([*config_dirs, *choices])
     if composition.errors:
         raise ConfigError(*composition.errors)
-    baseline = compose_command(folders)
+    baseline = compose_command(config_dirs)
     defaults, default_files = _flatten(baseline.config), {file.path for file in baseline.defaults.files}
-    explicit = {key for file in composition.defaults.files if file.path not in default_files for key in file.settings}
+    explicit_keys = {
+        key for file in composition.defaults.files if file.path not in default_files for key in file.settings
+    }
     if settings := [
         f"{key}={format_value(value)}"
         for key, value in _flatten(composition.config).items()
-        if key.partition(".")[0] in get_fields(RunConfig) and (key in explicit or value != defaults.get(key))
+        if key.partition(".")[0] in get_fields(RunConfig) and (key in explicit_keys or value != defaults.get(key))
     ]:
         raise ConfigError(
             f"{' '.join(choices)}: sets {', '.join(settings)}, but this command takes only launcher settings from a "
@@ -97,7 +102,7 @@ def _reject_run_settings(folders: Sequence[str], choices: Sequence[str]) -> None
 
 
 def check_backend(name: str | None, overrides: Sequence[str], on: str | None) -> str:
-    """Return the launcher's name if it can run arbitrary jobs and agrees with `--on`; raise ConfigError otherwise."""
+    """Return the launcher's name. Raises ConfigError if the launcher has no job queue or conflicts with `--on`."""
     choice = next((override for override in reversed(overrides) if parse_key(override) == GROUP), None)
     if name is None or name not in CLUSTERS:
         raise ConfigError(f"{choice or GROUP}: expected a launcher with a job queue. {LAUNCHER_HINT}.")
@@ -107,7 +112,7 @@ def check_backend(name: str | None, overrides: Sequence[str], on: str | None) ->
 
 
 def warn_about_directories(config: DictConfig, explanation: str) -> None:
-    """Warn if a file sets Hydra's output folders. This is not an error, as sweeps share the same launcher file."""
+    """Warn if a file sets Hydra's output folders. It is only a warning, because sweeps may use the same file."""
     for section in ("run", "sweep"):
         folder = _flatten(config.hydra[section])["dir"]
         if folder != UNSET_DIR:
@@ -115,7 +120,7 @@ def warn_about_directories(config: DictConfig, explanation: str) -> None:
 
 
 def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLauncher:
-    """Select the launcher of an analysis or evaluation, given the first result of `split_launcher_overrides`.
+    """Select the launcher of an analysis or evaluation, given its launcher overrides.
 
     Raises:
         ConfigError: A setting is invalid, or the launcher file sets something that applies only to training.

@@ -1,7 +1,7 @@
 """Select the launcher of a command and collect its settings from the composed config and the command line.
 
-From lowest to highest precedence: the launcher's defaults, the user's `launch/BACKEND.yaml`, `hydra.launcher` in
-files, a `launch` node in files, the command line.
+From lowest to highest precedence: the launcher's defaults, the user's `launch/BACKEND.yaml`, `hydra.launcher` in config
+files, a top-level `launch:` section in config files, the command line.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from llama_c4.launch.settings.resources import CUSTOM, Layer, build_resources, m
 from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig
 
 GROUP = "hydra/launcher"
-_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"
-TARGETS = {
+_SUBMITIT_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"
+LAUNCHER_BY_TARGET = {
     "hydra._internal.core_plugins.basic_launcher.BasicLauncher": "basic",
     **{f"hydra_plugins.llama_c4_launcher.{name.title()}Launcher": name for name in ("packed", *CLUSTERS)},
-    f"{_PLUGIN}.SlurmLauncher": "slurm",
-    f"{_PLUGIN}.LocalLauncher": "local",
+    f"{_SUBMITIT_PLUGIN}.SlurmLauncher": "slurm",
+    f"{_SUBMITIT_PLUGIN}.LocalLauncher": "local",
 }
 """`hydra.launcher._target_` → launcher name."""
 _FILE_HINT = "write one setting per line, such as partition: gpu"
-_LABELS = ("name", "comment", "submitit_folder")
-"""Settings that may differ between the jobs of an array, which takes the first job's values."""
+_PER_JOB_FIELDS = ("name", "comment", "submitit_folder")
+"""Settings that may differ between the jobs of a sweep. The job array uses the first job's values."""
 
 
 class SelectedLauncher(NamedTuple):
@@ -62,29 +62,31 @@ def select_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()
     """Select the launcher and validate its settings.
 
     Args:
-        overrides: The command's overrides as typed, including `launch.*`.
+        overrides: The overrides given on the command line, including `launch.*`.
         jobs: Each job's overrides, whose config files may choose or configure the launcher.
     Raises:
         ConfigError: A setting is invalid or unsupported, or the jobs need different launchers or resources.
     """
-    name, files, typed = read_launcher(overrides, jobs)
+    name, files, command_line = read_launcher(overrides, jobs)
     if name is None or name not in CLUSTERS:
         return SelectedLauncher(name, None)
-    return SelectedLauncher(name, build_resources(name, merge_layers(files, typed)))
+    return SelectedLauncher(name, build_resources(name, merge_layers(files, command_line)))
 
 
 def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) -> LauncherSettings:
     """Collect the launcher's settings without validating their values; see `select_launcher`."""
-    typed = [override for override in overrides if is_launcher_setting(override)]
+    launcher_overrides = [override for override in overrides if is_launcher_setting(override)]
     jobs = [*jobs] or [overrides]
     folders = read_overrides(split_config_dirs(jobs[0])[0]).folders
-    first, *others = (_read_config(config, typed, folders) for config in _compose_distinct(jobs, typed))
+    first, *others = (
+        _read_config(config, launcher_overrides, folders) for config in _compose_distinct(jobs, launcher_overrides)
+    )
     for other in others:
         if other.name != first.name:
             choices = " or ".join(sorted(f"{GROUP}={launcher.name or 'PLUGIN'}" for launcher in (first, other)))
             raise ConfigError(f"The jobs' config files select different launchers. Add {choices}.")
         layers = [merge_layers(launcher.files, launcher.typed) for launcher in (first, other)]
-        for field in sorted({*layers[0], *layers[1]}.difference(_LABELS)):
+        for field in sorted({*layers[0], *layers[1]}.difference(_PER_JOB_FIELDS)):
             values = [layer[field].value if field in layer else None for layer in layers]
             if values[0] != values[1]:
                 settings = " and ".join(str(layer.get(field, "the default")) for layer in layers)
@@ -106,8 +108,12 @@ def is_launcher_setting(override: str) -> bool:
     return key.startswith((LAUNCHER, f"{LAUNCH}.")) and key != f"{LAUNCHER}_target_"
 
 
-def _compose_distinct(jobs: Sequence[Sequence[str]], typed: Sequence[str]) -> Iterator[DictConfig]:
-    """Compose one config per set of group choices, or per job if launcher settings may interpolate swept values."""
+def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequence[str]) -> Iterator[DictConfig]:
+    """Compose the jobs' configs, skipping those that cannot have different launcher settings.
+
+    One config per set of group choices is enough, unless a launcher setting interpolates a value that may be swept. In
+    that case, every job is composed.
+    """
     may_vary: dict[tuple[str, ...], bool] = {}
     seen = set[tuple[str, ...]]()
     for job in jobs:
@@ -115,11 +121,11 @@ def _compose_distinct(jobs: Sequence[Sequence[str]], typed: Sequence[str]) -> It
         choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
         if choices not in may_vary:
             config = compose_hydra(overrides)
-            settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH)} {typed}"
+            settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH)} {launcher_overrides}"
             may_vary[choices] = bool(re.search(r"\$\{(?!hydra[.:]|oc\.env:|now:)", settings))
-        relevant = tuple(overrides) if may_vary[choices] else choices
-        if relevant not in seen:
-            seen.add(relevant)
+        cache_key = tuple(overrides) if may_vary[choices] else choices
+        if cache_key not in seen:
+            seen.add(cache_key)
             yield config or compose_hydra(overrides)
 
 
@@ -131,24 +137,26 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
         node = built_in | node
     if "_target_" not in node:
         raise ConfigError(f"{GROUP}={choice}: the file sets no _target_. Start it with `defaults: [submitit_slurm]`.")
-    name = TARGETS.get(str(node.pop("_target_")))
+    name = LAUNCHER_BY_TARGET.get(str(node.pop("_target_")))
     if name is None:  # a third-party plugin validates its own node
         node, overrides = {}, [override for override in overrides if not parse_key(override).startswith(LAUNCHER)]
     hydra_overrides, launch_overrides = (_parse_overrides(overrides, prefix) for prefix in (LAUNCHER, f"{LAUNCH}."))
     node = _merge_nested(node, hydra_overrides)  # other settings may interpolate the overridden values
     resolved = _resolve(config, "hydra.launcher", node)
     launch_node = _resolve(config, LAUNCH, config.get(LAUNCH) or {})
-    typed = [
+    command_line_sources = [
         (LAUNCHER, _select_nested(resolved, hydra_overrides)),
         (f"{LAUNCH}.", _resolve(config, LAUNCH, launch_overrides)),
     ]
     resolved = {key: value for key, value in resolved.items() if value is not None}
-    sources = [(LAUNCHER, resolved), (f"{LAUNCH}.", launch_node), *typed]
+    sources = [(LAUNCHER, resolved), (f"{LAUNCH}.", launch_node), *command_line_sources]
     if name is None or name not in CLUSTERS:
-        given = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}
+        all_settings = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}
         reason = f"not supported by the {choice} launcher. Add {GROUP}=submitit_slurm or {GROUP}=submitit_local"
         if errors := [
-            f"{key}={format_value(value)}: {reason}, or remove it." for key, value in given.items() if value is not None
+            f"{key}={format_value(value)}: {reason}, or remove it."
+            for key, value in all_settings.items()
+            if value is not None
         ]:
             raise ConfigError(*errors)
         return LauncherSettings(name, {}, {})
@@ -160,8 +168,8 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
         *sources[:2],
     ]
     files = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in sources))
-    command_line = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in typed))
-    for field, setting in read_layer(name, typed[0][1], LAUNCHER).items():
+    command_line = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in command_line_sources))
+    for field, setting in read_layer(name, command_line_sources[0][1], LAUNCHER).items():
         if field not in command_line or command_line[field].value != setting.value:
             raise ConfigError(f"{setting}: conflicts with {command_line.get(field, 'launch.*')}. Remove one of them.")
     return LauncherSettings(name, files, command_line)
@@ -170,7 +178,7 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
 def _find_built_in(choice: str | None, folders: Sequence[Path], visited: tuple[str | None, ...] = ()) -> dict[str, Any]:
     """Read the built-in launcher file that a choice replaces or extends; empty if there is none.
 
-    Hydra does not load it if the user's file has the same name, or names it in `override /hydra/launcher`.
+    Hydra does not load the built-in file if the user's file shadows it, or names it in `override /hydra/launcher`.
     """
     paths = [path for folder in folders if (path := folder / GROUP / f"{choice}.yaml").is_file()]
     defaults = read_tree(paths[0], hint=_FILE_HINT).get("defaults") if paths and choice not in visited else None
@@ -221,11 +229,11 @@ def _merge_nested(base: Any, update: Any) -> Any:
     return base | {key: _merge_nested(base.get(key), value) for key, value in update.items()}
 
 
-def _select_nested(resolved: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
+def _select_nested(resolved: Mapping[str, Any], command_line: Mapping[str, Any]) -> dict[str, Any]:
     """Return the resolved values of the command-line settings, without the sbatch options that came from files."""
-    selected = {key: resolved[key] for key in typed}
-    if isinstance(typed.get(CUSTOM), dict):
-        selected[CUSTOM] = {option: resolved[CUSTOM][option] for option in typed[CUSTOM]}
+    selected = {key: resolved[key] for key in command_line}
+    if isinstance(command_line.get(CUSTOM), dict):
+        selected[CUSTOM] = {option: resolved[CUSTOM][option] for option in command_line[CUSTOM]}
     return selected
 
 
@@ -245,9 +253,9 @@ def _resolve(config: DictConfig, key: str, settings: Any) -> dict[str, Any]:
         raise ConfigError(f"{error.full_key or key}: {str(error).splitlines()[0]}. {hint}.") from error
     folder = resolved.get("submitit_folder")
     if folder and isinstance(folder, str):
-        written = cast("dict[str, Any]", OmegaConf.to_container(node))["submitit_folder"]
-        # An unset ${hydra.sweep.dir} stands for the sweep's folder, to which relative paths refer later.
-        if not (written.startswith("${hydra") and folder.split("/")[0] == UNSET_DIR):
+        unresolved_folder = cast("dict[str, Any]", OmegaConf.to_container(node))["submitit_folder"]
+        # If hydra.sweep.dir is not known yet, keep the path relative; it is resolved against the sweep's folder later.
+        if not (unresolved_folder.startswith("${hydra") and folder.split("/")[0] == UNSET_DIR):
             expanded = os.path.expanduser(folder)  # noqa: PTH111 - pathlib raises for an unknown user
             resolved["submitit_folder"] = str(Path(expanded).absolute())
     return resolved

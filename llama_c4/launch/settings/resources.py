@@ -32,7 +32,7 @@ ALIASES = {
 }
 """Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ. Every source accepts both names."""
 CUSTOM = "additional_parameters"
-"""A layer holds each entry separately, as `additional_parameters.OPTION`."""
+"""The field for extra sbatch options. A layer holds each option separately, as `additional_parameters.OPTION`."""
 GPU_FIELDS = ("gpus", "gpus_per_task", "gres", f"{CUSTOM}.gpus")
 MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
 CPU_FIELDS = ("cpus", "cpus_per_gpu")
@@ -86,8 +86,8 @@ def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
     if CUSTOM in layer and isinstance(layer[CUSTOM].value, dict):
         for name, value in layer.pop(CUSTOM).value.items():
             key, option = f"{prefix}{CUSTOM}.{name}", str(name).lstrip("-").replace("_", "-")
-            if option in OPTION_FIELDS and value is not None:  # wins over the named setting, as in submitit
-                # Left as a number, and so rejected, if YAML may have made it from an unquoted HOURS:MINUTES:SECONDS.
+            if option in OPTION_FIELDS and value is not None:  # overrides the dedicated setting, as in submitit
+                # YAML reads an unquoted 12:00:00 as 43200. Keep such a time as an int, so that validation rejects it.
                 text = value if option == "time" and type(value) is int and value >= 3600 else str(value)
                 layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, text))
             else:
@@ -117,7 +117,11 @@ def _convert(field: str, name: str, value: Any) -> Any:
 
 
 def merge_layers(*layers: Layer) -> Layer:
-    """Merge layers; later ones win, also over other ways to request the same resource, which sbatch would reject."""
+    """Merge layers, with later layers taking precedence.
+
+    A layer that requests CPUs, memory or GPUs also removes the earlier layers' other settings for that resource. For
+    example, `mem` removes `mem_per_cpu`, because sbatch would reject the combination.
+    """
     merged: Layer = {}
     for layer in layers:
         gpu_types = re.findall(r"([^:,\s]+):\d+", " ".join(list_gpu_requests(merged)))
@@ -127,8 +131,8 @@ def merge_layers(*layers: Layer) -> Layer:
         if list_gpu_requests(layer):
             gres = merged.get("gres")
             merged = {field: setting for field, setting in merged.items() if field not in GPU_FIELDS}
-            if gres and (others := split_gres(str(gres.value or ""))[1]):
-                merged["gres"] = Setting(gres.key, others, others)
+            if gres and (non_gpu_gres := split_gres(str(gres.value or ""))[1]):
+                merged["gres"] = Setting(gres.key, non_gpu_gres, non_gpu_gres)
         merged |= layer
         # A plain count changes the number of GPUs, not their type.
         if len(gpu_types) == 1 and (gpus := layer.get("gpus")) and type(gpus.value) is int and gpus.value > 0:
@@ -179,7 +183,7 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
 def read_resources(backend: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
     """Validate the resources that a campaign stores under `key`. Raises ConfigError."""
     resources = build_resources(backend, read_layer(backend, settings, f"{key}."), portable=True)
-    resources.sources.clear()  # the user may have written them elsewhere
+    resources.sources.clear()  # stored resources are merged, so `key` may not be where the user set them
     return resources
 
 

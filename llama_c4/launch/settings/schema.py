@@ -54,7 +54,7 @@ class LaunchConfig:
     slots: int | None = observation(gt=0)
     """Maximum number of concurrent jobs on this machine."""
     python: str | None = observation(min_length=1)
-    """The jobs' Python interpreter, expanded by bash and so able to use `environment`; null uses the current one."""
+    """The jobs' Python interpreter, which may use the variables in `environment`; null uses the current one."""
     setup: tuple[str, ...] | None = observation()
     """Bash commands to run at the start of a job."""
     environment: dict[str, dict[str, str | int]] | None = observation()
@@ -82,7 +82,7 @@ class LaunchConfig:
     use_srun: bool | None = observation(default=True)
     srun_args: tuple[str, ...] | None = observation()
     additional_parameters: dict[str, str | int | bool] | None = observation()
-    """Further sbatch options by their long names."""
+    """Additional sbatch options by their long names."""
     timeout_min: float | None = observation(ge=0)
     """Minutes after which a local job saves a checkpoint and stops; 0 means no limit. SLURM jobs use `time`."""
     mem_gb: float | None = observation(ge=0)
@@ -104,8 +104,8 @@ class LaunchConfig:
     @property
     def gpu_requests(self) -> dict[str, int]:
         """Field → number of GPUs, for each field that requests GPUs."""
-        count = re.compile(r"(?:^|[:,])([0-9]{1,9})(?=,|$)")
-        return {field: sum(map(int, count.findall(spec))) for field, spec in self.gpu_specs.items()}
+        count_pattern = re.compile(r"(?:^|[:,])([0-9]{1,9})(?=,|$)")
+        return {field: sum(map(int, count_pattern.findall(spec))) for field, spec in self.gpu_specs.items()}
 
     @property
     def num_gpus(self) -> int | None:
@@ -156,10 +156,10 @@ def warn_about_idle_gpus(launch: LaunchConfig, runs: Sequence[RunConfig] = ()) -
         launch: The jobs' resources.
         runs: The runs they train; empty for analyses and evaluations, which use one GPU.
     """
-    used = min((run.runtime.processes for run in runs), default=1)
-    field, reserved = max(launch.gpu_requests.items(), key=lambda request: request[1], default=("gpus", 0))
-    if reserved > used:
-        hint = f"Set {LAUNCHER}gpus_per_node={used}"
+    num_used = min((run.runtime.processes for run in runs), default=1)
+    field, num_reserved = max(launch.gpu_requests.items(), key=lambda request: request[1], default=("gpus", 0))
+    if num_reserved > num_used:
+        hint = f"Set {LAUNCHER}gpus_per_node={num_used}"
         if runs and all(run.topology.name == "sync" for run in runs):
-            hint += f", or runtime.processes={reserved} for data-parallel training"
-        logger.warning(f"{launch.describe(field)}: a job uses only {used} of these GPUs. {hint}.")
+            hint += f", or runtime.processes={num_reserved} for data-parallel training"
+        logger.warning(f"{launch.describe(field)}: a job uses only {num_used} of these GPUs. {hint}.")

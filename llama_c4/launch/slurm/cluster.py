@@ -1,8 +1,10 @@
-"""The `slurm` launcher: submit all stages at once with job dependencies, so that no driver process must keep running.
+"""The `slurm` launcher: submit all stages at once with job dependencies, so that no driver process has to keep running.
 
-A submission writes a manifest line, submits a held job array, releases it, and writes a second line. If the submitting
-process dies in between, it leaves at most a held array, which never runs: the next command finds it by name, cancels it
-and submits it again. An array that was already released is adopted. Every job is therefore queued exactly once.
+A stage is submitted as job arrays, and a slot is the index of a job in its stage. Each submission writes a manifest
+line, submits a job array on hold, releases it, and writes a second line. If the submitting process dies before the
+release, the held array never runs: the next command finds it by name, cancels it and submits it again. If the process
+dies after the release, the next command finds the array and records it as submitted. Every job is therefore queued
+exactly once.
 """
 
 from __future__ import annotations
@@ -65,9 +67,9 @@ class SlurmCluster:
             SchedulerError: SLURM rejected a job or did not respond. After a partial submission, the message lists the
                 missing jobs.
         """
-        missing = _check_commands()
-        if missing:
-            raise ConfigError(*missing)
+        errors = _check_commands()
+        if errors:
+            raise ConfigError(*errors)
         for stage in stages:
             make_folders(folder, stage.name)
             make_submitit_folder(folder, stage.resources)
@@ -79,11 +81,13 @@ class SlurmCluster:
                 for stage in stages:
                     _submit_stage(folder, stage, stages, code_hash)
             except SchedulerError as error:
-                new = [s for s in read_manifest(folder) if s.name not in earlier_names and s.step == "submitted"]
-                if not new:
+                new_submissions = [
+                    s for s in read_manifest(folder) if s.name not in earlier_names and s.step == "submitted"
+                ]
+                if not new_submissions:
                     raise
                 raise SchedulerError(
-                    f"{error}; {_describe_unsubmitted(folder, stages, new)}", reason=error.reason
+                    f"{error}; {_describe_unsubmitted(folder, stages, new_submissions)}", reason=error.reason
                 ) from error
 
     def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
@@ -91,7 +95,7 @@ class SlurmCluster:
         return [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
-        """Return the queued and running slots (none without SLURM). Raises SchedulerError if squeue fails."""
+        """Return the queued and running slots (none if SLURM is missing). Raises SchedulerError if squeue fails."""
         observations = [] if _check_commands() else _observe(folder, [stage], require_squeue=True)
         return {
             observation.status.slot
@@ -102,14 +106,14 @@ class SlurmCluster:
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         _reconcile(folder)
         submissions = read_manifest(folder)
-        live: dict[str, list[int]] = {}
+        live_slots: dict[str, list[int]] = {}
         for observation in _observe(folder, stages):
             if observation.is_live is not False and observation.status.state not in ENDED:
                 submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
                 assert submission is not None
-                live.setdefault(submission.name, []).append(observation.status.slot)
+                live_slots.setdefault(submission.name, []).append(observation.status.slot)
         for submission in submissions:
-            slots = live.get(submission.name, [])
+            slots = live_slots.get(submission.name, [])
             is_whole_array = set(slots) == set(submission.slots)
             jobs = [submission.job] if is_whole_array else [submission.format_job_id(slot) for slot in slots]
             scheduler.cancel([job for job in jobs if job is not None], submission.slurm_cluster)
@@ -120,7 +124,10 @@ class SlurmCluster:
         """Do nothing: SLURM jobs do not depend on this process."""
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
-        """Poll with exponential backoff. Give up on a job that left the queue without a result after a timeout."""
+        """Poll the jobs with exponential backoff until all have ended.
+
+        If a job has left the queue without a final state, stop waiting for it after the accounting timeout.
+        """
         progress, pause = StatusLogger(log_prefix), FIRST_POLL_SECONDS
         gone_since: dict[tuple[str, int], float] = {}
         while True:
@@ -169,12 +176,12 @@ def _submit_stage(folder: Path, stage: Stage, stages: Sequence[Stage], code_hash
         return
     submissions = read_manifest(folder)
     cluster = _choose_cluster(stage, observations, submissions)
-    size = stage.resources.max_array_size or scheduler.query_max_array_size(cluster)
+    max_array_size = stage.resources.max_array_size or scheduler.query_max_array_size(cluster)
     dependencies = build_dependency(stage, observations, submissions)
-    jobs: list[str] = []
-    for slots, parallel, predecessor in split_into_arrays(slots_to_submit, size, stage.resources.parallel):
-        conditions = [*dependencies, *([] if predecessor is None else [f"afterany:{jobs[predecessor]}"])]
-        jobs.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
+    job_ids: list[str] = []
+    for slots, parallel, predecessor in split_into_arrays(slots_to_submit, max_array_size, stage.resources.parallel):
+        conditions = [*dependencies, *([] if predecessor is None else [f"afterany:{job_ids[predecessor]}"])]
+        job_ids.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
 
 
 def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list[int]:
@@ -187,11 +194,11 @@ def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list
     ]
 
 
-def _describe_unsubmitted(folder: Path, stages: Sequence[Stage], new: Sequence[Submission]) -> str:
-    """Format the message that lists the jobs still missing after the partial submission `new`."""
+def _describe_unsubmitted(folder: Path, stages: Sequence[Stage], new_submissions: Sequence[Submission]) -> str:
+    """Format the message that lists the jobs still missing after a partial submission."""
     observations, submitted = (
         _observe(folder, stages),
-        {(submission.stage, slot) for submission in new for slot in submission.slots},
+        {(submission.stage, slot) for submission in new_submissions for slot in submission.slots},
     )
     unsubmitted = {
         stage.name: [slot for slot in _list_unsubmitted(observations, stage) if (stage.name, slot) not in submitted]
@@ -221,15 +228,15 @@ def split_into_arrays(
     Yields:
         For each array: its slots, its concurrency limit, and the index of the array that it waits for (or None).
     """
-    parts = [slots[i : i + size] for i in range(0, len(slots), size)]
+    arrays = [slots[i : i + size] for i in range(0, len(slots), size)]
     if parallel is None:
-        yield from ((part, None, None) for part in parts)
+        yield from ((array, None, None) for array in arrays)
         return
-    # Run as many chains of dependent arrays as the limit allows, and divide the limit among them.
-    chains = min(len(parts), parallel)
-    for number, part in enumerate(parts):
-        share = parallel // chains + (number % chains < parallel % chains)
-        yield part, share, number - chains if number >= chains else None
+    # Divide the limit among the arrays. If there are more arrays than `parallel`, each extra one waits for another.
+    num_chains = min(len(arrays), parallel)
+    for index, array in enumerate(arrays):
+        array_limit = parallel // num_chains + (index % num_chains < parallel % num_chains)
+        yield array, array_limit, index - num_chains if index >= num_chains else None
 
 
 def build_dependency(stage: Stage, observations: Sequence[Observation], submissions: Sequence[Submission]) -> list[str]:
@@ -239,20 +246,20 @@ def build_dependency(stage: Stage, observations: Sequence[Observation], submissi
     resubmitted, its remaining tasks are listed individually.
     """
     dependency_type = "afterok" if stage.condition == "succeeded" else "afterany"
-    live: dict[str, list[int]] = {}
+    live_slots: dict[str, list[int]] = {}
     for observation in observations:
         if observation.status.stage in stage.after and observation.is_live:
             submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
             assert submission is not None
-            live.setdefault(submission.name, []).append(observation.status.slot)
-    jobs: list[str] = []
+            live_slots.setdefault(submission.name, []).append(observation.status.slot)
+    job_ids: list[str] = []
     for submission in submissions:
-        slots = live.get(submission.name, [])
+        slots = live_slots.get(submission.name, [])
         if set(slots) == set(submission.slots) and submission.job is not None:
-            jobs.append(submission.job)
+            job_ids.append(submission.job)
         else:
-            jobs += [job for slot in slots if (job := submission.format_job_id(slot)) is not None]
-    return [f"{dependency_type}:{':'.join(jobs)}"] if jobs else []
+            job_ids += [job for slot in slots if (job := submission.format_job_id(slot)) is not None]
+    return [f"{dependency_type}:{':'.join(job_ids)}"] if job_ids else []
 
 
 def _assume_pending(observation: Observation) -> SlotStatus:
@@ -271,6 +278,7 @@ def _submit(
     code_hash: str,
     cluster: str | None,
 ) -> str:
+    """Submit one job array, record it in the manifest and return its job id."""
     from llama_c4.launch.slurm.submitit_adapter import submit_held
 
     submission = create_submission(folder, stage, slots, cluster="slurm", code=code_hash, slurm_cluster=cluster)
@@ -311,6 +319,7 @@ def _reconcile(folder: Path) -> None:
 
 
 def _reconcile_submission(folder: Path, submission: Submission, rows: Sequence[QueueEntry], *, reason: str) -> None:
+    """Record an unconfirmed submission as submitted if its array was released; otherwise cancel and abandon it."""
     if rows and not all(row.is_held for row in rows if row.is_live):
         record_event(folder, "submitted", submission, job=_parse_array_id(rows[0]))
         return

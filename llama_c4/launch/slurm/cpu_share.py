@@ -27,7 +27,7 @@ def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: 
     requested_gpus = resources.num_gpus
     if resources.cpus or resources.cpus_per_gpu or not requested_gpus or "SBATCH_CPUS_PER_GPU" in environ:
         return resources
-    shares: list[int] = []
+    cores_per_gpu: list[int] = []
     for partition in scheduler.query_partitions(environ.get("SBATCH_PARTITION", resources.partition), cluster):
         if _SITE_DEFAULT in partition.get("JobDefaults", ""):
             return resources
@@ -35,10 +35,10 @@ def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: 
             gpus = count_gpus(node)
             if gpus >= requested_gpus:
                 threads = int(node.get("ThreadsPerCore", 1))  # a core's threads cannot be split between jobs
-                shares.append(max(1, count_node_cores(node, partition) // gpus // threads * threads))
-    if not shares or _SITE_DEFAULT in scheduler.query_job_defaults(cluster):
+                cores_per_gpu.append(max(1, count_node_cores(node, partition) // gpus // threads * threads))
+    if not cores_per_gpu or _SITE_DEFAULT in scheduler.query_job_defaults(cluster):
         return resources
-    cpus = requested_gpus * min(shares)
+    cpus = requested_gpus * min(cores_per_gpu)
     return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # a pydantic dataclass, unknown to mypy
 
 

@@ -18,11 +18,11 @@ CONTROLLER_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER")
 FILTER_PREFIXES = ("SQUEUE_", "SACCT_", "SCONTROL_", "SCANCEL_", "SLURM_CLUSTERS", "SLURM_TIME_FORMAT")
 """Prefixes of the variables that change a command's job selection or output format."""
 WIDENING_SUFFIXES = ("_ALL", "_FEDERATION")
-"""Suffixes of the filter variables that only list more jobs, and are therefore kept."""
+"""Suffixes of the filter variables that are kept, because they can only make a command list more jobs."""
 JOB_PREFIXES = ("SLURM_", "SLURMD_", "SRUN_", "SUBMITIT_")
 """Prefixes of the variables that SLURM and submitit set inside a job, or that srun reads there."""
 MEMORY_BINDING_PREFIX = "SBATCH_MEM_BIND"
-"""Prefix of the variables that can come either from the user or from SLURM inside a job."""
+"""Prefix of the variables that SLURM sets inside a job. Outside a job they come from the user and are kept."""
 RESERVED_VARIABLES = {
     f"SBATCH_{name}"
     for name in (
@@ -38,7 +38,7 @@ REPLACED_VARIABLES = {
     **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), ("MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU")),
     "time": ("TIMELIMIT",),
 }
-"""sbatch option → the variables, without `SBATCH_`, that it replaces. Other options replace their namesake."""
+"""sbatch option → the `SBATCH_*` variables that it overrides. An unlisted option overrides the variable of its name."""
 
 
 def read_target_cluster(environ: Mapping[str, str]) -> str | None:
@@ -63,7 +63,7 @@ def build_client_environment(environ: Mapping[str, str]) -> dict[str, str]:
 def build_sbatch_environment(
     environ: Mapping[str, str], resources: LaunchConfig, cluster: str | None
 ) -> dict[str, str]:
-    """Build the environment of sbatch, which its jobs inherit. Inside a job, that job's SLURM variables are removed.
+    """Build the environment of sbatch, which its jobs inherit. If called inside a job, drop its SLURM variables.
 
     Args:
         cluster: The target cluster; None means this machine's.

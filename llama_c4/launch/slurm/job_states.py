@@ -39,14 +39,15 @@ def resolve_status(
     """Combine the sources of information about one job into its status.
 
     Args:
+        slot: The job's index in its stage.
         submission: The job's latest submission; None if it was never submitted.
-        record: The job's latest record.
+        record: The status file that the job last wrote.
         queue: Job id → squeue row; None if squeue did not respond.
         accounts: Job id → latest state in sacct.
     """
-    starts = 0 if record is None else record.starts
+    num_attempts = 0 if record is None else record.starts
     if submission is None or submission.job is None:
-        return Observation(SlotStatus(stage=stage, slot=slot, state="pending", starts=starts), is_live=False)
+        return Observation(SlotStatus(stage=stage, slot=slot, state="pending", starts=num_attempts), is_live=False)
     job = submission.format_job_id(slot) or ""
     current_record = record if record is not None and record.submission == submission.name else None
     row = None if queue is None else queue.get(job)
@@ -66,7 +67,9 @@ def resolve_status(
             )
     else:
         state, reason = _infer_unlisted_state(submission, slot, current_record, has_queue=queue is not None)
-    return Observation(SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=starts, reason=reason), is_live)
+    return Observation(
+        SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=num_attempts, reason=reason), is_live
+    )
 
 
 def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) -> tuple[SlotState, str]:

@@ -17,7 +17,7 @@ from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
-_UNITS = {1: (60,), 2: (60, 1), 3: (3600, 60, 1)}
+_SECONDS_PER_FIELD = {1: (60,), 2: (60, 1), 3: (3600, 60, 1)}
 """Number of fields → seconds per field, for the formats MINUTES, MINUTES:SECONDS and HOURS:MINUTES:SECONDS."""
 _MEBIBYTES = {"K": 2**-10, "G": 2**10, "T": 2**20}
 TRANSIENT_ERRORS = (
@@ -43,15 +43,15 @@ NODE_REQUIREMENTS = (
     "mem_per_gpu",
 )
 """Settings that a node must satisfy."""
-SITE_NAMES = ("account", "partition", "qos", "constraint", "gres", "exclude")
+SITE_SPECIFIC_SETTINGS = ("account", "partition", "qos", "constraint", "gres", "exclude")
 """Settings whose values are names defined by the site."""
 
 
 def check_stages(stages: Sequence[Stage]) -> list[str]:
-    """Return one error per stage and reason. Stages with identical resources share their messages.
+    """Return the reasons why SLURM would reject the stages or never start them.
 
-    Conditions that only delay jobs, such as drained nodes, are logged instead. So is a job that requests no GPU
-    although the nodes have GPUs.
+    Stages with identical resources share their messages. Two conditions are logged instead of returned: no node can run
+    a job right now (for example because nodes are drained), and a job requests no GPU although the nodes have GPUs.
     """
     for setting in {s.resources.describe("max_num_timeout") for s in stages if s.resources.max_num_timeout == 0}:
         logger.warning(
@@ -70,7 +70,7 @@ def check_stages(stages: Sequence[Stage]) -> list[str]:
     ]
 
 
-def _check_resources(names: str, resources: LaunchConfig) -> Iterator[str]:
+def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]:
     cluster = read_target_cluster(os.environ)
     environ = build_sbatch_environment(os.environ, resources, cluster)
     partitions = scheduler.query_partitions(environ.get("SBATCH_PARTITION", resources.partition), cluster)
@@ -81,20 +81,20 @@ def _check_resources(names: str, resources: LaunchConfig) -> Iterator[str]:
         is_node_error = any(message in rejection for message in TRANSIENT_ERRORS)
         if not (is_node_error and any(_fits_on_node(*node, requested) for node in nodes)):
             is_name_error = re.search("invalid|account|partition|qos", rejection, re.IGNORECASE)
-            keys = NODE_REQUIREMENTS if is_node_error else SITE_NAMES if is_name_error else ()
+            keys = NODE_REQUIREMENTS if is_node_error else SITE_SPECIFIC_SETTINGS if is_name_error else ()
             settings = ", ".join(requested.describe(key) for key in keys if getattr(requested, key))
             hint = f"no node has {settings}, so request less" if is_node_error else f"change or remove {settings}"
             hint = f"; {hint}" if settings else ""
-            share = f" (with cpus={requested.cpus}, the job's share of a node; set cpus_per_task to change it)"
-            yield f"sbatch would reject this job: {rejection}{hint}{'' if requested == resources else share}"
+            cpu_note = f" (with cpus={requested.cpus}, the job's share of a node; set cpus_per_task to change it)"
+            yield f"sbatch would reject this job: {rejection}{hint}{'' if requested == resources else cpu_note}"
             return
-        logger.info(f"{names}: no node can run this job right now; it will stay pending until one can")
+        logger.info(f"{stage_names}: no node can run this job right now; it will stay pending until one can")
     gpus_unspecified = resources.num_gpus is None and not any(
         f"SBATCH_{name}" in environ for name in (*GPU_VARIABLES, "GRES")
     )
     if gpus_unspecified and any(count_gpus(node) for node, _ in nodes):
         logger.info(
-            f"{names}: no GPU was requested, but some nodes have GPUs. "
+            f"{stage_names}: no GPU was requested, but some nodes have GPUs. "
             f"Set {LAUNCHER}gpus_per_node=1, or 0 for a CPU job."
         )
     key = "SBATCH_TIMELIMIT" if "SBATCH_TIMELIMIT" in environ else "time"
@@ -157,7 +157,7 @@ def parse_time_limit(text: str) -> float:
     match = re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)
     if match is None:
         return math.inf
-    parts = [int(part) for part in match[2].split(":")]
-    units = (3600, 60, 1)[: len(parts)] if match[1] else _UNITS[len(parts)]
-    seconds = int(match[1] or 0) * 86_400 + sum(part * unit for part, unit in zip(parts, units, strict=True))
+    fields = [int(field) for field in match[2].split(":")]
+    units = (3600, 60, 1)[: len(fields)] if match[1] else _SECONDS_PER_FIELD[len(fields)]
+    seconds = int(match[1] or 0) * 86_400 + sum(field * unit for field, unit in zip(fields, units, strict=True))
     return seconds or math.inf

@@ -1,4 +1,4 @@
-"""Requeue a SLURM job from inside after a stop signal, unless it was cancelled."""
+"""Let a SLURM job requeue itself after a stop signal, unless it was cancelled."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def read_restart_count(environ: Mapping[str, str]) -> int:
 def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     """Requeue a running job, unless SLURM is already cancelling or requeueing it.
 
-    A cancelled job must stay cancelled. But SLURM does not restart a job that hit its time limit before it finished
-    saving, or one that was preempted under PreemptMode=CANCEL, so these are requeued here.
+    A cancelled job must stay cancelled. Two kinds of terminating jobs are still requeued here, because SLURM would not
+    restart them: jobs that reached the time limit while saving, and jobs preempted under PreemptMode=CANCEL.
 
     Args:
-        job: The job id, as `ARRAY_TASK` for an array task. One task has the array's id as its SLURM_JOB_ID, and
-            scontrol would apply that id to the whole array, restarting cancelled and finished tasks.
+        job: The job id, or `<array_id>_<task_id>` for an array task. Do not pass a task's SLURM_JOB_ID: for one task it
+            equals the array id, so scontrol would requeue the whole array, including cancelled and finished tasks.
         pause_seconds: Delay between retries if the controller is busy.
     Returns:
         An error message if requeueing failed; "" if the job was requeued or is left to SLURM.
@@ -45,7 +45,7 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     for attempt in range(ATTEMPTS):
         if attempt:
             time.sleep(pause_seconds)
-        if _is_terminating_for_good(job):
+        if _must_not_requeue(job):
             return ""
         try:
             scheduler.requeue(job)
@@ -58,10 +58,10 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
 
 
 def count_timeout(attempt: Attempt, job: str) -> str:
-    """Count a stop at the time limit against `max_num_timeout`.
+    """If the job stopped at its time limit, record the timeout and check the total against `max_num_timeout`.
 
     Returns:
-        The reason not to requeue the job; empty if the limit allows it or the job stopped for another reason.
+        An error message if the job has timed out too often to be requeued; otherwise "".
     """
     resources = attempt.submission.resources
     if resources.max_num_timeout is None:
@@ -77,7 +77,10 @@ def count_timeout(attempt: Attempt, job: str) -> str:
     write_json(path, {name: timeouts})
     if timeouts <= resources.max_num_timeout:
         return ""
-    return f"reached its time limit and {resources.describe('max_num_timeout')}; run the same command to resume"
+    return (
+        f"reached its time limit, and {resources.describe('max_num_timeout')} allows no more requeues; "
+        "run the same command to resume"
+    )
 
 
 def _show_task(job: str) -> str:
@@ -91,7 +94,7 @@ def _show_task(job: str) -> str:
     return next((line for line in text.splitlines() if re.match(pattern, line)), "")
 
 
-def _is_terminating_for_good(job: str) -> bool:
+def _must_not_requeue(job: str) -> bool:
     """Check whether SLURM is terminating the job for a reason other than its time limit or a preemption."""
     details = _show_task(job)
     match = re.search(r"\bJobState=(\w+)(?: Reason=(\w+))?", details)

@@ -22,7 +22,7 @@ OPTIONS = {
 }
 """sbatch option → field of `LaunchConfig`."""
 OPTION_FIELDS = {**OPTIONS, "job-name": "name", "ntasks": "tasks_per_node"}
-"""Options in `additional_parameters` that set a field, so that checks and forecasts see their values."""
+"""Options in `additional_parameters` that set a field, so that validation and time estimates use their values."""
 RESERVED = {
     "array": "the launcher creates the job arrays (to throttle them, use hydra.launcher.array_parallelism)",
     "signal": "jobs save a checkpoint on USR2 (to change its lead time, use hydra.launcher.signal_delay_s)",
@@ -60,9 +60,14 @@ def explain_rejection(option: str, value: Any) -> str | None:
     if value is False:
         return RESERVED["no-requeue"] if option == "requeue" else None
     if option == "dependency" and re.search(r"\?|singleton", str(value)):
-        return "job names are unique and stages add their own dependencies, so neither singleton nor ? can work"
+        return (
+            "singleton and OR-dependencies (?) are not supported, because job names are unique and the launcher adds "
+            "dependencies between stages"
+        )
     if option == "gpus" or (option, value) == ("kill-on-invalid-dep", "yes"):
         return None
     # sbatch accepts abbreviations.
-    full = next((name for name in (*RESERVED, *OPTION_FIELDS, "dependency") if name.startswith(option)), option)
-    return RESERVED.get(full) or (None if full == option else f"expected the full option name, such as {full}")
+    full_name = next((name for name in (*RESERVED, *OPTION_FIELDS, "dependency") if name.startswith(option)), option)
+    return RESERVED.get(full_name) or (
+        None if full_name == option else f"expected the full option name, such as {full_name}"
+    )

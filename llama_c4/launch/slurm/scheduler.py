@@ -100,8 +100,8 @@ def query_accounting(jobs: Collection[str], cluster: str | None = None) -> dict[
 def query_max_array_size(cluster: str | None = None) -> int:
     """Return the maximum number of tasks per array, or SLURM's default if the controller does not report it."""
     config = _query_config(cluster)
-    tasks = re.findall(r"\bmax_array_tasks=(\d+)", config.get("SchedulerParameters", ""))
-    return max(1, min(map(int, (config.get("MaxArraySize", DEFAULT_MAX_ARRAY_SIZE), *tasks))))
+    task_limits = re.findall(r"\bmax_array_tasks=(\d+)", config.get("SchedulerParameters", ""))
+    return max(1, min(map(int, (config.get("MaxArraySize", DEFAULT_MAX_ARRAY_SIZE), *task_limits))))
 
 
 def query_job_defaults(cluster: str | None = None) -> str:

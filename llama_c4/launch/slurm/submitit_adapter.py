@@ -1,7 +1,7 @@
 """Submit job arrays with submitit. This is the only module that imports it.
 
-submitit writes the batch script, pickles each task's (call, folder, stage, slot), and starts the task under srun so
-that signals reach Python. We replace submitit's signal handlers and do not read its result files.
+submitit writes the batch script, pickles each task's arguments to `slurm_job`, and starts the task under srun so that
+signals reach Python. We replace submitit's signal handlers and do not read its result files.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ def submit_held(
     """Submit a job array on hold, so that it does not start until it is released.
 
     Args:
+        call: The function that the jobs run, as `module:function`.
+        slots: The jobs' indices in the stage, one per array task.
         parallel: Maximum number of concurrent tasks; None means no limit.
         dependency: The value of sbatch's `--dependency`.
         cluster: The target cluster on a multi-cluster site; None means this machine's.

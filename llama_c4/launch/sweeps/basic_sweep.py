@@ -1,4 +1,4 @@
-"""The launcher `basic`: train the jobs one after another in this process."""
+"""The `basic` launcher: train the jobs one after another in this process."""
 
 from __future__ import annotations
 
@@ -17,39 +17,37 @@ from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 logger = get_logger(__name__)
 
 Train = Callable[[RunConfig, RunInputs | None], int]
-"""Trains one configuration, given its plan and token cache if they are open, and returns the exit code."""
+"""Trains one config and returns the exit code. It gets the run's plan and token cache if they are already open."""
 
 
-def run_basic_sweep(
-    jobs: Sequence[Job], prepared_runs: Sequence[RunInputs | None], train: Train
-) -> tuple[int, list[str]]:
+def run_basic_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train) -> tuple[int, list[str]]:
     """Train all jobs, and return the exit code and one line per failed job.
 
     Raises:
         SystemExit: A signal or a deadline stopped a job.
     """
-    failed = []
-    for job, prepared_run in zip(jobs, prepared_runs, strict=True):
+    failures = []
+    for job, inputs in zip(jobs, run_inputs, strict=True):
         name = f"job {job.hydra_job_num}"
         logger.info(f"[{job.number + 1}/{len(jobs)}] {name}: {job.label}")
         hydra_job = describe_job(job.config, job.overrides, job_num=job.hydra_job_num)
-        code, reason = try_job(hydra_job, partial(train, job.config, prepared_run))
-        if code in STOP_EXIT_CODES:
+        exit_code, reason = try_job(hydra_job, partial(train, job.config, inputs))
+        if exit_code in STOP_EXIT_CODES:
             logger.error(f"{name} was stopped; run the same command to resume")
-            raise SystemExit(code)
-        if code:
-            failed.append(f"{name} ({job.label}): {reason}")
+            raise SystemExit(exit_code)
+        if exit_code:
+            failures.append(f"{name} ({job.label}): {reason}")
             logger.error(f"{name} failed: {reason}")
-    return (1 if failed else 0), failed
+    return (1 if failures else 0), failures
 
 
 def try_job(job: HydraJob, train: Callable[[], int]) -> tuple[int, str]:
     """Run a job, and return its exit code and the reason to report if the code is not 0."""
     try:
-        code = run_hydra_job(job, train)
+        exit_code = run_hydra_job(job, train)
     except (UserError, TrainingError) as error:
         return error.exit_code, str(error)
     except Exception as error:  # one job's crash must not cancel the others
         traceback.print_exc()
         return 1, f"{type(error).__name__}: {error}"
-    return code, f"exit code {code}, see its run folder"
+    return exit_code, f"exit code {exit_code}, see its run folder"

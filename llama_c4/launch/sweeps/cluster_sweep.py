@@ -1,11 +1,11 @@
 """Run a sweep with `hydra/launcher=slurm|local|debug`, as a single stage of jobs.
 
-All jobs are composed and validated first. Their resolved configurations and Hydra settings are stored as files, and a
-submitted job receives only its index.
+All jobs are composed and validated first. Their resolved configs and Hydra settings are stored as files, and a
+submitted job receives only its slot (its index in the stage).
 
 The sweep's folder is named by a hash of its runs. Running the same command again therefore resubmits the unsuccessful
-jobs, monitors the running ones, and starts nothing twice. Runs that another sweep has submitted stay in that sweep; the
-remaining runs get a separate folder.
+jobs, monitors the running ones, and starts nothing twice. If another sweep has already submitted some of the runs, they
+are not submitted again, and the folder is named by a hash of the remaining runs.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
     Returns:
         The exit code (0, 1 if a job failed, or 75 if a job was stopped) and one line per failed job.
     Raises:
-        ConfigError: A job cannot run, or its run folder belongs to another recipe.
+        ConfigError: A job cannot run, or its run folder is used by a run with a different config.
         TrainingError: The scheduler rejected the jobs.
     """
     folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
@@ -81,35 +81,39 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
         return 0, []
     for other_folder, slots in other_sweeps.items():
         ended += [(status, slots[status.slot], other_folder) for status in wait_for_slots(other_folder, set(slots))]
-    code, failed = collect_outcome([status for status, _, _ in ended])
-    return code, [_format_failure(status, job, owner) for status, job, owner in ended if status in failed]
+    exit_code, failed = collect_outcome([status for status, _, _ in ended])
+    return exit_code, [
+        _format_failure(status, job, sweep_folder) for status, job, sweep_folder in ended if status in failed
+    ]
 
 
-def _report_submitted(submitted: Sequence[SubmittedRun], total: int) -> dict[Path, dict[int, Job]]:
+def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[Path, dict[int, Job]]:
     """Log which sweeps already have some of the jobs, and return sweep folder → slot → job."""
     folders: dict[Path, dict[int, Job]] = {}
     for run in submitted:
         folders.setdefault(run.folder, {})[run.slot] = run.job
     for folder, slots in folders.items():
-        count = f"{len(slots)} of {format_count(total, 'job')}"
+        count = f"{len(slots)} of {format_count(num_jobs, 'job')}"
         logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(folder)}`")
     return folders
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
-    """Order jobs as in the folder's plan, because the states of slots are stored by index."""
+    """Order the jobs as in the folder's existing plan, because job states are stored by index."""
     paths = SlotPaths(folder, STAGE, 0)
     if not paths.plan.exists():
         return list(jobs)
-    by_run = {str(run_folder(job.config)): job for job in jobs}
+    jobs_by_run_folder = {str(run_folder(job.config)): job for job in jobs}
     stored = [run["run"] for run in read_planned_runs(folder)]
-    if sorted(stored) != sorted(by_run):
-        raise CheckpointError(f"{paths.plan}: lists other runs. Restore it, or remove {folder} once its jobs end.")
-    return [by_run[run] for run in stored]
+    if sorted(stored) != sorted(jobs_by_run_folder):
+        raise CheckpointError(
+            f"{paths.plan} does not list the runs of this sweep. Restore it, or remove {folder} once its jobs end."
+        )
+    return [jobs_by_run_folder[run] for run in stored]
 
 
 def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
-    """Link the sweep's folder from its other output directories, where later sweeps look for it."""
+    """Link to the sweep's folder from each of its jobs' output directories, so that later sweeps can find it."""
     for directory in list_sweep_dirs(jobs):
         link = directory / folder.name
         try:

@@ -1,7 +1,8 @@
 """Forecast the time, disk space and memory of runs before they start, and check their token caches.
 
-All numbers are estimates. Times cover training only, and derive from a throughput that is given by the user, taken from
-finished runs of the same size, or benchmarked. Without any of these, the time is unknown.
+All numbers are estimates. Times cover training only, and derive from a throughput in targets (predicted tokens) per
+second. It is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is
+unknown. Packed workers are the model replicas of simulated decentralized training.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
 from llama_c4.run.loggers import check_loggers
 
-MOMENTS = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
-"""Optimizer → state values per parameter, if not two as in AdamW."""
+NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
+"""Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""
 NUM_RECOVERY_CHECKPOINTS = 2
 """Recovery checkpoints that a run keeps while it trains. A mid-update checkpoint also holds the gradients."""
 CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
@@ -44,7 +45,7 @@ LOADER_KEYS = (
     "data.passes",
     "data.shuffle_blocks",
 )
-"""Recipe keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
+"""Keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
 
 Device = Literal["cpu", "cuda"]
 Throughputs = Mapping[tuple[int, int], Sequence[float]]
@@ -126,7 +127,7 @@ def forecast_stages(
         given: Stage → throughput from `--rate`, in targets per second. The key "" applies to all stages.
         history: Throughputs of finished runs.
         device: The jobs' device, for runs whose `runtime.device` does not specify it.
-        measured: The fallback if no run of the same size has finished.
+        measured: Used if the user gave no throughput and no run of the same size has finished.
     """
     unknown = sorted(set(given) - {"", *runs})
     if unknown:
@@ -146,15 +147,15 @@ def _forecast_stage(
     stage: str,
     num_jobs: int,
     configs: Sequence[RunConfig],
-    given: Mapping[str, float],
+    user_rates: Mapping[str, float],
     history: Throughputs,
     device: Device,
-    measured: BenchmarkLookup,
+    lookup_benchmark: BenchmarkLookup,
 ) -> Forecast:
     largest = max(configs, key=lambda config: build_run_plan(config).total_targets * num_parameters(config.model))
     parameters, workers = num_parameters(largest.model), num_workers(largest.topology) or 1
-    rate, source = _choose_throughput(stage, given, history.get((parameters, workers), ()))
-    if rate is None and (rate := measured(largest)) is not None:
+    rate, source = _choose_throughput(stage, user_rates, history.get((parameters, workers), ()))
+    if rate is None and (rate := lookup_benchmark(largest)) is not None:
         source = "benchmark on this machine"
     run_device: Device = (
         "cpu" if largest.runtime.device == "cpu" else "cuda" if largest.runtime.device == "cuda" else device
@@ -176,10 +177,10 @@ def _forecast_stage(
     )
 
 
-def _choose_throughput(stage: str, given: Mapping[str, float], rates: Sequence[float]) -> tuple[float | None, str]:
+def _choose_throughput(stage: str, user_rates: Mapping[str, float], rates: Sequence[float]) -> tuple[float | None, str]:
     for name in (stage, ""):
-        if name in given:
-            return given[name], "given"
+        if name in user_rates:
+            return user_rates[name], "given"
     if not rates:
         return None, "no finished run of this size"
     return median(rates), f"median of {len(rates)} finished runs of this size"
@@ -224,10 +225,10 @@ def _count_workers(run: RunSummary) -> int:
 def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> int:
     """Estimate a checkpoint's size: every worker's weights and optimizer state, plus the gradients mid-update."""
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
-    values = (1 + MOMENTS.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
+    num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
     if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
-        values -= num_non_embedding(config.model)
-    return bytes_per_value * values * (num_workers(config.topology) or 1)
+        num_values -= num_non_embedding(config.model)
+    return bytes_per_value * num_values * (num_workers(config.topology) or 1)
 
 
 def estimate_disk_bytes(config: RunConfig) -> int:
@@ -236,24 +237,24 @@ def estimate_disk_bytes(config: RunConfig) -> int:
     num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
     workers = num_workers(config.topology) or 1
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
-    weights = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
+    weight_bytes = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
     checkpoint_bytes = (training.checkpoint_policy != "none") * estimate_checkpoint_bytes(
         config
-    ) + num_epoch_checkpoints * (estimate_checkpoint_bytes(config) + weights)
+    ) + num_epoch_checkpoints * (estimate_checkpoint_bytes(config) + weight_bytes)
     return checkpoint_bytes + estimate_dynamics_bytes(config)
 
 
 def estimate_dynamics_bytes(config: RunConfig) -> int:
     """Estimate the size of the stored gradients, updates and token losses. Other `dynamics` output is negligible."""
     dynamics, updates = config.dynamics, range(1, build_run_plan(config).num_updates + 1)
-    excluded = sum(
+    num_excluded = sum(
         size for name, size in _count_parameter_elements(config.model).items() if name in dynamics.files_without
     )
-    stored = num_parameters(config.model) - excluded
-    vector = (2 if dynamics.stored_dtype == "bfloat16" else 4) * stored
-    losses = 2 * (config.data.fixed_tokens or 0)
-    files = ((dynamics.gradients, vector), (dynamics.updates, vector), (dynamics.token_losses, losses))
-    return sum(size * sum(is_due(cadence, number) for number in updates) for cadence, size in files if cadence)
+    num_stored = num_parameters(config.model) - num_excluded
+    vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
+    loss_bytes = 2 * (config.data.fixed_tokens or 0)
+    files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
+    return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)
 
 
 def _count_parameter_elements(model: ModelConfig) -> dict[str, int]:
@@ -282,33 +283,33 @@ def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list
         Each run's plan and token cache (None if the run is finished or its cache is unusable), and one error per
         unusable cache. The error includes the command that prepares the cache for the run that needs the most tokens.
     """
-    prepared_runs: list[RunInputs | None] = [None] * len(runs)
+    run_inputs: list[RunInputs | None] = [None] * len(runs)
     caches: dict[object, TokenCache] = {}
     errors: dict[str, tuple[dict[str, object], str]] = {}
-    unfinished = [number for number, run in enumerate(runs) if not is_done(run.config)]
-    for logging in dict.fromkeys(runs[number].config.logging for number in unfinished):
+    unfinished = [index for index, run in enumerate(runs) if not is_done(run.config)]
+    for logging in dict.fromkeys(runs[index].config.logging for index in unfinished):
         check_loggers(logging)
-    plans = {number: build_run_plan(runs[number].config) for number in unfinished}
-    for number in sorted(unfinished, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
-        config, plan = runs[number].config, plans[number]
+    plans = {index: build_run_plan(runs[index].config) for index in unfinished}
+    for index in sorted(unfinished, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
+        config, plan = runs[index].config, plans[index]
         cache_dir, cache_key = config.data.cache_dir, (repr(config.data), config.model, plan.total_blocks)
         try:
-            caches[cache_key] = caches.get(cache_key) or open_run_inputs(config, runs[number].overrides).cache
-            prepared_runs[number] = RunInputs(plan, caches[cache_key])
+            caches[cache_key] = caches.get(cache_key) or open_run_inputs(config, runs[index].overrides).cache
+            run_inputs[index] = RunInputs(plan, caches[cache_key])
         except DataError as error:
-            recipe = select_settings(config, "recipe")
-            first_recipe, _ = errors.setdefault(cache_dir, (recipe, str(error)))
+            settings = select_settings(config, "recipe")
+            first_settings, _ = errors.setdefault(cache_dir, (settings, str(error)))
             conflicts = [
                 key
-                for key in diff_settings(first_recipe, recipe)
+                for key in diff_settings(first_settings, settings)
                 if key.startswith(CACHE_KEY_PREFIXES) and key not in LOADER_KEYS
             ]
             if conflicts:
                 key = "data.name" if "data.name" in conflicts else conflicts[0]
                 hint = f"Use one cache per value, such as data.cache_dir='{cache_dir}-${{{key}}}'"
                 message = f"data.cache_dir={cache_dir}: one cache cannot serve several values of {key}. {hint}"
-                errors[cache_dir] = first_recipe, message
-    return prepared_runs, [message for _, message in errors.values()]
+                errors[cache_dir] = first_settings, message
+    return run_inputs, [message for _, message in errors.values()]
 
 
 def format_forecast(forecasts: Sequence[Forecast]) -> str:
@@ -316,32 +317,41 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
     header = ("stage", "jobs", "parameters", "targets/run", "targets/s", "time/run", "time", "disk", "memory/run")
     rows = [header, *(_format_row(f) for f in forecasts)]
     hours = [f.hours for f in forecasts]
-    total = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
+    total_hours = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
     jobs = sum(f.num_jobs for f in forecasts)
     targets = sum(f.num_jobs * f.targets for f in forecasts)
     disk = formatting.format_memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
-        rows.append(("all", str(jobs), "", formatting.format_compact(targets), "", "", _format_hours(total), disk, ""))
+        rows.append(
+            ("all", str(jobs), "", formatting.format_compact(targets), "", "", _format_hours(total_hours), disk, "")
+        )
     sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
-    working = formatting.format_memory(max(f.working_bytes for f in forecasts))
+    working_disk = formatting.format_memory(max(f.working_bytes for f in forecasts))
     return (
         f"{align_columns(rows)}\n"
         f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
-        f"disk: finished runs; a run needs up to {working} more while it trains. memory: training tensors on "
-        f"{forecasts[0].device}, accurate to within a third."
+        f"disk: size of the finished runs; a run needs up to {working_disk} more while it trains. memory: training "
+        f"tensors on {forecasts[0].device}, accurate to about ±33%."
     )
 
 
-def _format_row(f: Forecast) -> tuple[str, ...]:
-    per_run, workers = f.hours_per_run, "" if f.num_workers == 1 else f" x {f.num_workers}"
-    size = f"{formatting.format_compact(f.num_parameters)}{workers}"
+def _format_row(forecast: Forecast) -> tuple[str, ...]:
+    hours_per_run, workers = forecast.hours_per_run, "" if forecast.num_workers == 1 else f" x {forecast.num_workers}"
+    size = f"{formatting.format_compact(forecast.num_parameters)}{workers}"
     costs = (
-        _format_hours(per_run),
-        _format_hours(f.hours),
-        formatting.format_memory(f.disk_bytes),
-        formatting.format_memory(f.memory_bytes),
+        _format_hours(hours_per_run),
+        _format_hours(forecast.hours),
+        formatting.format_memory(forecast.disk_bytes),
+        formatting.format_memory(forecast.memory_bytes),
     )
-    return (f.stage, str(f.num_jobs), size, formatting.format_compact(f.targets), _format_rate(f.rate), *costs)
+    return (
+        forecast.stage,
+        str(forecast.num_jobs),
+        size,
+        formatting.format_compact(forecast.targets),
+        _format_rate(forecast.rate),
+        *costs,
+    )
 
 
 def _format_rate(rate: float | None) -> str:

@@ -1,4 +1,4 @@
-"""Group the runs of a sweep into packs that fit in memory."""
+"""Group the runs of a sweep into packs (runs trained together in one process) that fit in memory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MemoryFraction = Callable[[RunConfig], float | None]
 """Maps a pack's config to the fraction of device memory that it needs, or None if that is unknown."""
 
 SAFE_FRACTION = 0.5
-"""A pack estimated below this fraction fits without a measurement, since estimates are accurate to within a third."""
+"""A pack estimated at up to this fraction fits without a measurement, since estimates are accurate to about ±33%."""
 MAX_FRACTION = 0.9
 """The largest fraction that a pack may use, leaving room for caches and other processes."""
 
@@ -29,8 +29,8 @@ def plan_packs(
 ) -> list[list[PackedRun]]:
     """Group compatible runs into packs that fit in memory, keeping the order of the jobs within each pack.
 
-    A pack that is estimated at more than half of the memory first runs one trial update in a child process. A pack that
-    does not fit is split in half.
+    If a pack is estimated to need more than half of the memory, its actual use is measured on one training step. A pack
+    that does not fit is split in half, recursively.
 
     Args:
         estimate: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
@@ -54,10 +54,10 @@ def _split_to_fit(jobs: list[PackedRun], estimate: MemoryFraction, measure: Memo
 
 
 def _fits(config: RunConfig, estimate: MemoryFraction, measure: MemoryFraction) -> bool:
-    expected = estimate(config)
-    if expected is None or expected <= SAFE_FRACTION:
+    estimated = estimate(config)
+    if estimated is None or estimated <= SAFE_FRACTION:
         return True
-    measured = measure(config) if expected <= 1 else None
+    measured = measure(config) if estimated <= 1 else None
     return measured is not None and measured <= MAX_FRACTION
 
 
@@ -68,11 +68,11 @@ def estimate_memory_fraction(config: RunConfig) -> float | None:
     from llama_c4.runtime.hardware.memory import read_total_memory
 
     runtime = build_runtime(config.runtime)
-    available = read_total_memory(runtime.device)
+    total_bytes = read_total_memory(runtime.device)
     return (
         None
-        if available is None
-        else estimate_run_memory(resolve_auto(config, runtime), runtime.device.type) / available
+        if total_bytes is None
+        else estimate_run_memory(resolve_auto(config, runtime), runtime.device.type) / total_bytes
     )
 
 
@@ -88,7 +88,7 @@ def measure_memory_fraction(config: RunConfig) -> float | None:
     runtime, plan = build_runtime(config.runtime), build_run_plan(config)
     shape = (num_workers(config.topology) or 1, config.training.micro_batch_size, config.model.context_length)
     ids = torch.randint(0, config.model.vocab_size, shape, device=runtime.device)
-    available = read_total_memory(runtime.device)
+    total_bytes = read_total_memory(runtime.device)
     try:
         engine = build_engine(config, runtime, plan)
         engine.accumulate(Batch(ids, ids, ids.numel()), plan.update(0))
@@ -96,4 +96,4 @@ def measure_memory_fraction(config: RunConfig) -> float | None:
     except torch.OutOfMemoryError:
         return None
     peak = read_peak_memory(runtime.device)
-    return None if peak is None or available is None else peak / available
+    return None if peak is None or total_bytes is None else peak / total_bytes

@@ -1,4 +1,7 @@
-"""The `packed` launcher: train a sweep's jobs on this machine, in as few packs as memory allows."""
+"""The `packed` launcher: train a sweep's jobs on this machine, in as few packs as memory allows.
+
+A pack is a group of compatible runs that train simultaneously in one process, batched on one device.
+"""
 
 from __future__ import annotations
 
@@ -17,52 +20,50 @@ from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.job import activate_jobs
 from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 
-if TYPE_CHECKING:  # it imports torch, which must follow hydra.job.env_set
+if TYPE_CHECKING:  # it imports torch, which must not be imported until hydra.job.env_set is applied
     from llama_c4.run.packed_runs import PackedRun
 
 logger = get_logger(__name__)
 
 
-def run_packed_sweep(jobs: Sequence[Job], prepared_runs: Sequence[RunInputs | None]) -> tuple[int, list[str]]:
+def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> tuple[int, list[str]]:
     """Train all jobs, packing compatible runs together.
 
     A failed run is reported and the others continue. A stop signal ends the sweep.
 
     Args:
-        prepared_runs: Each job's plan and token cache, from `open_data`.
+        run_inputs: Each job's plan and token cache, from `open_data`.
     Returns:
         The exit code (0, 1 if a job failed, or 75 or 130 if the sweep was stopped) and one line per failed job.
     Raises:
-        ConfigError: A Hydra setting is invalid, or jobs in one process cannot share it.
+        ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
     """
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     with activate_jobs(hydra_jobs, _run_packs, packed=True):
-        return _run_packs(jobs, prepared_runs)
+        return _run_packs(jobs, run_inputs)
 
 
-def _run_packs(jobs: Sequence[Job], prepared_runs: Sequence[RunInputs | None]) -> tuple[int, list[str]]:
+def _run_packs(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> tuple[int, list[str]]:
     from llama_c4.run.packed_runs import PackedRun
 
     job_by_label = {job.label: job for job in jobs}
-    packs = plan_packs(
-        [PackedRun(job.label, job.config, prepared_run) for job, prepared_run in zip(jobs, prepared_runs, strict=True)]
-    )
+    packs = plan_packs([PackedRun(job.label, job.config, inputs) for job, inputs in zip(jobs, run_inputs, strict=True)])
     sizes = ", ".join(str(len(pack)) for pack in packs)
     logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")
-    failed: list[str] = []
+    failures: list[str] = []
     for pack in packs:
         logger.info(f"pack of {', '.join(f'job {job_by_label[run.label].number}' for run in pack)}")
-        codes, reason = _try_pack(pack)
+        exit_codes, reason = _try_pack(pack)
         for run in pack:
-            job, code = job_by_label[run.label], codes.get(run.label, 1)
-            if code in STOP_EXIT_CODES:
+            job, exit_code = job_by_label[run.label], exit_codes.get(run.label, 1)
+            if exit_code in STOP_EXIT_CODES:
                 logger.error("the sweep was stopped; run the same command to resume")
-                return code, failed
-            if code:
-                hint = "see the error above" if code == UserError.exit_code else f"see {run_folder(job.config)}"
-                explanation = reason or f"exit code {code}, {hint}"
-                failed.append(f"job {job.number} ({job.label}): {explanation}")
-    return (1 if failed else 0), failed
+                return exit_code, failures
+            if exit_code:
+                hint = "see the error above" if exit_code == UserError.exit_code else f"see {run_folder(job.config)}"
+                explanation = reason or f"exit code {exit_code}, {hint}"
+                failures.append(f"job {job.number} ({job.label}): {explanation}")
+    return (1 if failures else 0), failures
 
 
 def _try_pack(pack: Sequence[PackedRun]) -> tuple[dict[str, int], str]:

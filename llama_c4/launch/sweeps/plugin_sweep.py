@@ -1,7 +1,8 @@
 """Run planned jobs with a third-party Hydra launcher, such as joblib.
 
-The launcher only transports the jobs. It gets a placeholder config per job, so Hydra's `run_job` writes no files and
-fires no callbacks; the task then runs the planned job as every other launcher does.
+The launcher is used only to distribute the jobs to its workers. It gets a placeholder config per job, so Hydra's
+`run_job` writes no files and fires no callbacks. The task function then runs the real job in the same way as with every
+other launcher.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]
     """
     config, task = _build_launcher_config(jobs), _Task(jobs, train)
     context = HydraContext(config_loader=_PlaceholderLoader(), callbacks=Callbacks())
-    hydra_config: Any = HydraConfig.instance()  # a launcher that runs a job in this process replaces it
+    hydra_config: Any = HydraConfig.instance()  # restored below, as a job run in this process replaces it
     outcomes: list[tuple[int, str]] = []
     with _forward_signals() as stop_codes:
         try:
@@ -83,16 +84,16 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]
                 ) from error
         finally:
             Singleton._instances[HydraConfig] = hydra_config
-    failed = [
+    failures = [
         f"job {job.hydra_job_num} ({job.label}): {reason}"
-        for job, (code, reason) in zip(jobs, outcomes, strict=not stop_codes)
-        if code not in (0, *STOP_EXIT_CODES)
+        for job, (exit_code, reason) in zip(jobs, outcomes, strict=not stop_codes)
+        if exit_code not in (0, *STOP_EXIT_CODES)
     ]
-    stop_codes += [code for code, _ in outcomes if code in STOP_EXIT_CODES]
+    stop_codes += [exit_code for exit_code, _ in outcomes if exit_code in STOP_EXIT_CODES]
     if stop_codes:
         logger.error("the sweep was stopped; run the same command to resume")
-        return stop_codes[0], failed
-    return (1 if failed else 0), failed
+        return stop_codes[0], failures
+    return (1 if failures else 0), failures
 
 
 def _build_launcher_config(jobs: Sequence[Job]) -> DictConfig:
@@ -108,7 +109,7 @@ def _build_launcher_config(jobs: Sequence[Job]) -> DictConfig:
     if hydra.launcher._target_ == JOBLIB_LAUNCHER and hydra.launcher.get("n_jobs"):
         from joblib import effective_n_jobs
 
-        # A worker without a job would die of a stop signal, and joblib would kill the others before they save.
+        # Start no idle workers: a stop signal would kill them, and joblib would then kill the rest before they save.
         hydra.launcher.n_jobs = min(effective_n_jobs(hydra.launcher.n_jobs), len(jobs))
     return OmegaConf.masked_copy(config, "hydra")
 
@@ -140,13 +141,13 @@ class _Task:
             return self._stop_code, "not started"
         job, hydra_job = self._jobs[placeholder.job]
         logger.info(f"[{job.number + 1}/{len(self._jobs)}] job {job.hydra_job_num}: {job.label}")
-        code, reason = try_job(hydra_job, partial(self._train, job.config, None))
+        exit_code, reason = try_job(hydra_job, partial(self._train, job.config, None))
         sys.stdout.flush()
-        if code in STOP_EXIT_CODES:
-            self._stop_code = code
-            if os.getppid() == self._driver_pid:  # each job gets its own copy of the task, so notify the worker
+        if exit_code in STOP_EXIT_CODES:
+            self._stop_code = exit_code
+            if os.getppid() == self._driver_pid:  # later jobs get a new copy of the task, so flag the process
                 signal.raise_signal(signal.SIGTERM)
-        return code, reason
+        return exit_code, reason
 
 
 @cache
@@ -161,20 +162,20 @@ def _forward_signals() -> Iterator[list[int]]:
 
     Exits at once on a second Ctrl-C, or if the launcher has no workers on this machine.
     """
-    codes: list[int] = []
+    exit_codes: list[int] = []
 
-    def forward(number: int, frame: object) -> None:
-        codes.append(EXIT_INTERRUPTED if number == signal.SIGINT else EXIT_STOPPED)
+    def forward(signal_number: int, frame: object) -> None:
+        exit_codes.append(EXIT_INTERRUPTED if signal_number == signal.SIGINT else EXIT_STOPPED)
         workers = multiprocessing.active_children()
-        if not workers or codes.count(EXIT_INTERRUPTED) > 1:
-            raise SystemExit(codes[0])
+        if not workers or exit_codes.count(EXIT_INTERRUPTED) > 1:
+            raise SystemExit(exit_codes[0])
         for worker in workers:
             with suppress(ProcessLookupError):
                 worker.terminate()
 
-    previous = {number: signal.signal(number, forward) for number in SIGNALS}
+    previous_handlers = {signal_number: signal.signal(signal_number, forward) for signal_number in SIGNALS}
     try:
-        yield codes
+        yield exit_codes
     finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, handler)

@@ -1,6 +1,7 @@
 """Find the jobs that earlier sweeps submitted for the same run folders, and wait for them.
 
-Every output directory of a sweep has the sweep's folder, or a link to it, in `sweeps/`.
+Earlier sweeps are found in the `sweeps/` subdirectory of each output directory, which holds their folders or links to
+them. A slot is the index of a job in its sweep.
 """
 
 from __future__ import annotations
@@ -34,7 +35,13 @@ STAGE = "sweep"
 
 @dataclass(frozen=True)
 class SubmittedRun:
-    """A job of this command, and the sweep folder and slot that own its run. An inactive run finished or diverged."""
+    """A job of this command whose run was already submitted.
+
+    Attributes:
+        folder: The folder of the sweep that submitted the run.
+        slot: The run's index in that sweep.
+        is_active: True if the run is queued or running; False if it has finished or diverged.
+    """
 
     job: Job
     folder: Path
@@ -61,18 +68,18 @@ def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> lis
     """Find the jobs that any sweep has queued or running, or that a sweep on the launcher `on` has completed.
 
     Raises:
-        ConfigError: A queued or running job will train another recipe in one of the run folders.
+        ConfigError: A queued or running job uses one of the run folders with a different config.
         SchedulerError: SLURM did not respond.
     """
     folders = {current_folder.resolve(): current_folder}
     for directory in list_sweep_dirs(jobs):
         for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{MANIFEST}")):
             folders.setdefault(folder.resolve(), folder.resolve() if folder.is_symlink() else folder)
-    by_run = {run_folder(job.config).resolve(): job for job in jobs}
+    jobs_by_run_folder = {run_folder(job.config).resolve(): job for job in jobs}
     by_job_number: dict[int, SubmittedRun] = {}
     for folder in folders.values():
         try:
-            for run in _match_slots(folder, by_run, on):
+            for run in _match_slots(folder, jobs_by_run_folder, on):
                 if run.job.number not in by_job_number or run.is_active > by_job_number[run.job.number].is_active:
                     by_job_number[run.job.number] = run
         except CheckpointError as error:  # one corrupt folder must not block every later sweep
@@ -82,15 +89,23 @@ def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> lis
     return list(by_job_number.values())
 
 
-def _match_slots(folder: Path, by_run: dict[Path, Job], on: str) -> Iterator[SubmittedRun]:
+def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> Iterator[SubmittedRun]:
     if not (submissions := read_manifest(folder)):
         return
-    last, plan = submissions[-1], read_planned_runs(folder)
-    jobs = {slot: job for slot, run in enumerate(plan) if (job := by_run.get(Path(last.cwd, run["run"]).resolve()))}
+    submission, plan = submissions[-1], read_planned_runs(folder)
+    jobs = {
+        slot: job
+        for slot, run in enumerate(plan)
+        if (job := jobs_by_run_folder.get(Path(submission.cwd, run["run"]).resolve()))
+    }
     done = {slot for slot in jobs if (record := read_record(SlotPaths(folder, STAGE, slot))) and record.state in DONE}
-    active = load_cluster(last.cluster).find_active(folder, last.as_stage) - done if jobs.keys() - done else set()
+    active = (
+        load_cluster(submission.cluster).find_active(folder, submission.as_stage) - done
+        if jobs.keys() - done
+        else set()
+    )
     for slot, job in jobs.items():
-        if slot not in active and not (slot in done and last.cluster == on and _has_result(job)):
+        if slot not in active and not (slot in done and submission.cluster == on and _has_result(job)):
             continue
         config_file = folder / plan[slot]["config"]
         if (plan[slot].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
@@ -109,19 +124,20 @@ def _has_result(job: Job) -> bool:
 
 def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
     """Wait until some slots of a sweep have left the queue, without starting or waiting for its other slots."""
-    last = read_manifest(folder)[-1]
-    cluster, pause, last_active = load_cluster(last.cluster), slurm.FIRST_POLL_SECONDS, time.monotonic()
+    submission = read_manifest(folder)[-1]
+    cluster, pause, last_active = load_cluster(submission.cluster), slurm.FIRST_POLL_SECONDS, time.monotonic()
     while True:
-        with suppress(SchedulerError):  # a busy controller answers a later poll
-            if slots & cluster.find_active(folder, last.as_stage):
+        with suppress(SchedulerError):  # if the SLURM controller is busy, try again at the next poll
+            if slots & cluster.find_active(folder, submission.as_stage):
                 last_active = time.monotonic()
             else:
-                statuses = [status for status in cluster.read_statuses(folder, [last.as_stage]) if status.slot in slots]
-                is_overdue = (
-                    time.monotonic() - last_active > slurm.ACCOUNTING_TIMEOUT_SECONDS
-                )  # accounting lags the queue
+                statuses = [
+                    status for status in cluster.read_statuses(folder, [submission.as_stage]) if status.slot in slots
+                ]
+                # Accounting lags behind the queue, so wait a limited time for unknown states to resolve.
+                is_overdue = time.monotonic() - last_active > slurm.ACCOUNTING_TIMEOUT_SECONDS
                 if is_overdue or all(status.state != "unknown" for status in statuses):
-                    # A local slot stays pending if its driver has died.
+                    # A local job stays pending forever if the process that would start it has died.
                     return [replace(s, state="stopped") if s.state == "pending" else s for s in statuses]
         time.sleep(pause)
         pause = min(slurm.LAST_POLL_SECONDS, pause * 1.2)

@@ -50,7 +50,7 @@ class Sweep:
     Attributes:
         launcher: One of `LAUNCHERS` or `CLUSTERS`; None for a third-party launcher.
         launch: The jobs' resources, if the launcher has a job queue.
-        jobs: A grid's jobs. For a search, one stand-in per trial, for estimates only.
+        jobs: A grid's jobs. For a search, one example job per trial, used only for cost estimates.
         config: The full Hydra config without the swept values.
         widening: The key and limit for extending the grid, if `widen` is set.
         search: The search, if `hydra/sweeper` selects a sweeper plugin.
@@ -78,8 +78,8 @@ def read_sweep(overrides: list[str]) -> Sweep:
         check_sweeper(config)
     space = None if config.hydra.sweeper._target_ == BASIC_SWEEPER else read_search_space(job_overrides)
     jobs = plan_sweep(job_overrides, check=check_job) if space is None else plan_examples(space)
-    if space is not None and str(times := widen or read_widen(jobs[0].overrides) or 0) != "0":
-        raise ConfigError(f"widen={times}: applies only to grids. Set widen=0 and search a wider interval.")
+    if space is not None and str(max_extensions := widen or read_widen(jobs[0].overrides) or 0) != "0":
+        raise ConfigError(f"widen={max_extensions}: applies only to grids. Set widen=0 and search a wider interval.")
     widening = read_widening(widen, jobs)
     # Jobs with the same group choices have the same Hydra settings.
     variants = list({tuple(get_selected_choices(job.overrides).items()): job for job in jobs}.values())
@@ -92,10 +92,10 @@ def read_sweep(overrides: list[str]) -> Sweep:
             check_plugin_launcher(job_config)
     if launch is not None:
         warn_about_idle_gpus(launch, [job.config for job in jobs])
-        if launch.detach and (size := config.hydra.sweeper.get("max_batch_size")) and size < len(jobs):
+        if launch.detach and (batch_size := config.hydra.sweeper.get("max_batch_size")) and batch_size < len(jobs):
             raise ConfigError(
-                f"hydra.sweeper.max_batch_size={size}: a detached sweep cannot wait between batches. Remove it and "
-                "limit the launcher instead, such as with hydra.launcher.array_parallelism."
+                f"hydra.sweeper.max_batch_size={batch_size}: a detached sweep cannot wait between batches. Remove it "
+                "and limit the number of concurrent jobs instead, for example with hydra.launcher.array_parallelism."
             )
     if space is None:
         return Sweep(launcher, launch, jobs, config, widening, None)
@@ -122,26 +122,26 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
     """
     sweep = read_sweep(overrides)
     config = sweep.config
-    arguments = {"config": config, "config_name": config.hydra.job.config_name}
+    callback_args = {"config": config, "config_name": config.hydra.job.config_name}
     if Path(read_unresolved(config.hydra.sweep, "dir")) == Path(UNSET_DIR):  # callbacks write their files there
         config.hydra.sweep.dir = str(sweep.search.folder) if sweep.search else sweep.jobs[0].config.run.output_dir
     with current_config(config), configure_logging("hydra.hydra_logging", read_logging(config, "hydra.hydra_logging")):
         callbacks = load_callbacks(config)
-        callbacks.on_multirun_start(**arguments)
+        callbacks.on_multirun_start(**callback_args)
         try:
             return sweep.search.run(partial(_run_batch, sweep, train)) if sweep.search else _run_grid(sweep, train)
         finally:
-            callbacks.on_multirun_end(**arguments)
+            callbacks.on_multirun_end(**callback_args)
 
 
 def _run_grid(sweep: Sweep, train: Train) -> int:
     logger.info(f"sweep of {format_count(len(sweep.jobs), 'job')}; runs that are already finished are skipped")
-    code, failed = _run_in_batches(sweep, sweep.jobs, train)
+    exit_code, failures = _run_in_batches(sweep, sweep.jobs, train)
     jobs, widening = list(sweep.jobs), sweep.widening
     rounds_left = widening.times if widening else 0
     while (
         widening
-        and code not in STOP_EXIT_CODES
+        and exit_code not in STOP_EXIT_CODES
         and (new_overrides := extend_grid(jobs, widening.key, may_grow=rounds_left > 0))
     ):
         try:
@@ -149,26 +149,26 @@ def _run_grid(sweep: Sweep, train: Train) -> int:
         except ConfigError as error:
             logger.error(f"cannot extend the grid, because the new runs are invalid: {error}")
             break
-        new_code, new_failed = _run_in_batches(sweep, new_jobs, train)
-        code, failed, rounds_left = new_code or code, failed + new_failed, rounds_left - 1
+        new_exit_code, new_failures = _run_in_batches(sweep, new_jobs, train)
+        exit_code, failures, rounds_left = new_exit_code or exit_code, failures + new_failures, rounds_left - 1
         jobs += new_jobs
-    if failed:
-        logger.error("\n  ".join([f"{len(failed)} of {len(jobs)} jobs failed:", *failed]))
-    return code
+    if failures:
+        logger.error("\n  ".join([f"{len(failures)} of {len(jobs)} jobs failed:", *failures]))
+    return exit_code
 
 
 def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
     """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time."""
-    size = sweep.config.hydra.sweeper.get("max_batch_size") or len(jobs)
-    if size < len(jobs):
+    batch_size = sweep.config.hydra.sweeper.get("max_batch_size") or len(jobs)
+    if batch_size < len(jobs):
         _open_caches(jobs)  # report the missing caches of later batches now
-    code, failed = 0, list[str]()
-    for start in range(0, len(jobs), size):
-        batch_code, batch_failed = _run_batch(sweep, train, jobs[start : start + size])
-        code, failed = batch_code or code, failed + batch_failed
-        if code in STOP_EXIT_CODES:
+    exit_code, failures = 0, list[str]()
+    for start in range(0, len(jobs), batch_size):
+        batch_exit_code, batch_failures = _run_batch(sweep, train, jobs[start : start + batch_size])
+        exit_code, failures = batch_exit_code or exit_code, failures + batch_failures
+        if exit_code in STOP_EXIT_CODES:
             break
-    return code, failed
+    return exit_code, failures
 
 
 def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, list[str]]:
@@ -177,18 +177,18 @@ def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, li
     logging.getLogger("hydra").info("Launching %s", format_count(len(jobs), "job"))
     if sweep.launcher is not None and sweep.launch is not None:
         return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
-    prepared_runs = _open_caches(jobs)
+    run_inputs = _open_caches(jobs)
     if sweep.launcher is None:
         return run_plugin_sweep(jobs, train)
     if sweep.launcher == "packed":
         from llama_c4.launch.sweeps.packed_sweep import run_packed_sweep
 
-        return run_packed_sweep(jobs, prepared_runs)
-    return run_basic_sweep(jobs, prepared_runs, train)
+        return run_packed_sweep(jobs, run_inputs)
+    return run_basic_sweep(jobs, run_inputs, train)
 
 
 def _open_caches(jobs: Sequence[Job]) -> list[RunInputs | None]:
-    prepared_runs, errors = open_data(jobs)
+    run_inputs, errors = open_data(jobs)
     if errors:
         raise ConfigError(*errors)
-    return prepared_runs
+    return run_inputs

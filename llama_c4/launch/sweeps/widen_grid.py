@@ -1,6 +1,6 @@
-"""`widen=N` in a sweep: extend the grid, at most N times, where the optimum may be outside it.
+"""`widen=N` in a sweep: if the optimum may be outside the grid, extend the grid toward it, at most N times.
 
-The new points depend only on the losses, so running the same command again resumes a killed or detached sweep.
+The new values depend only on the losses, so running the same command again resumes a killed or detached sweep.
 """
 
 from __future__ import annotations
@@ -46,18 +46,20 @@ def split_widen(overrides: Sequence[str]) -> tuple[str | None, list[str]]:
 
 
 def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening | None:
-    """Choose the key to extend: the learning rate if it is swept, else the only swept numeric key. Return None if off.
+    """Choose the key to extend: the learning rate if it is swept, or else the only swept numeric key.
 
     Args:
         override_value: The command line's value of `widen`, which takes precedence over the sweep file's.
+    Returns:
+        None if `widen` is unset or 0.
     Raises:
         ConfigError: The value is not an integer, no suitable key is swept, or the runs have no final loss.
     """
-    times = read_widen(jobs[0].overrides) if override_value is None else override_value
-    if times is None or str(times) == "0":
+    max_extensions = read_widen(jobs[0].overrides) if override_value is None else override_value
+    if max_extensions is None or str(max_extensions) == "0":
         return None
-    setting = f"{WIDEN}={times}"
-    if not str(times).isdecimal():
+    setting = f"{WIDEN}={max_extensions}"
+    if not str(max_extensions).isdecimal():
         raise ConfigError(f"{setting}: expected the maximum number of grid extensions, such as {WIDEN}=3.")
     keys = [key for key in _list_swept_numeric_keys(jobs) if key != SEED]
     if LR not in keys and len(keys) != 1:
@@ -67,7 +69,7 @@ def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening |
         )
     if not all(job.config.evaluation.full_at_end for job in jobs):
         raise ConfigError(f"{setting}: needs the final loss of every run. Set evaluation.full_at_end=true.")
-    return Widening(LR if LR in keys else keys[0], int(str(times)))
+    return Widening(LR if LR in keys else keys[0], int(str(max_extensions)))
 
 
 def _list_swept_numeric_keys(jobs: Sequence[Job]) -> list[str]:
@@ -87,7 +89,9 @@ def _is_non_negative(text: str) -> bool:
 
 
 def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
-    """Print the optimum of each response curve, and return the overrides of the jobs that extend its grid.
+    """Print the optimum of `key`, and return the overrides of the jobs that extend the grid.
+
+    Each combination of the other swept settings has its own optimum and is extended separately.
 
     Args:
         jobs: All jobs of the sweep so far.
@@ -95,20 +99,29 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
     """
     runs = [run for run in map(_read_finished_run, jobs) if run is not None]
     if len(runs) < len(jobs):
-        missing = format_count(len(jobs) - len(runs), "run")
-        logger.info(f"{WIDEN}: {missing} without a final loss; run the same command to resume once they have one")
+        missing_runs = format_count(len(jobs) - len(runs), "run")
+        logger.info(
+            f"{WIDEN}: {missing_runs} without a final loss, so the grid cannot be extended yet; "
+            "run the same command to resume"
+        )
         return []
     analysis, new_overrides = estimate_optima(runs, key), list[list[str]]()
-    for response in analysis.responses:
-        best = {run.path for run in response.runs}
-        cell = [job for job, run in zip(jobs, runs, strict=True) if run.path in best]
-        new = [_replace_value(job, key, value) for value in response.values_outside for job in cell] if may_grow else []
-        label = f"{key} ({formatting.escape_control_characters(response.label)})" if response.label else key
-        added = (
-            f"; {format_count(len(new), 'more job')} with {', '.join(map(str, response.values_outside))}" if new else ""
+    for optimum in analysis.responses:
+        best_run_folders = {run.path for run in optimum.runs}
+        best_jobs = [job for job, run in zip(jobs, runs, strict=True) if run.path in best_run_folders]
+        extension = (
+            [_replace_value(job, key, value) for value in optimum.values_outside for job in best_jobs]
+            if may_grow
+            else []
         )
-        print(f"{label}: optimum {format_optimum(response)}{added}", flush=True)
-        new_overrides += new
+        label = f"{key} ({formatting.escape_control_characters(optimum.label)})" if optimum.label else key
+        extension_note = (
+            f"; {format_count(len(extension), 'more job')} with {', '.join(map(str, optimum.values_outside))}"
+            if extension
+            else ""
+        )
+        print(f"{label}: optimum {format_optimum(optimum)}{extension_note}", flush=True)
+        new_overrides += extension
     return new_overrides
 
 
