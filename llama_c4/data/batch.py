@@ -1,4 +1,4 @@
-"""A batch of token blocks, and the host buffer in which it is assembled."""
+"""A batch of blocks (sequences of T targets, the predicted tokens), and the host buffer that assembles it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Batch:
 
 
 def split_among_workers(batch: Batch, num_workers: int) -> Batch:
-    """Add a leading worker axis, so that worker i gets rows i, i + N, i + 2N, … of the stream.
+    """Split a batch among N simulated decentralized workers: worker i gets rows i, i + N, i + 2N, ….
 
     Args:
         batch: Consecutive blocks of the stream, [N·B, T].
@@ -38,12 +38,12 @@ def split_among_workers(batch: Batch, num_workers: int) -> Batch:
     Raises:
         ValueError: The number of rows is not a multiple of N.
     """
-    rows = batch.tokens.shape[0]
-    if num_workers < 1 or rows % num_workers:
-        raise ValueError(f"{rows} rows cannot be split evenly among {num_workers} workers")
+    num_rows = batch.tokens.shape[0]
+    if num_workers < 1 or num_rows % num_workers:
+        raise ValueError(f"{num_rows} rows cannot be split evenly among {num_workers} workers")
 
     def split(values: Tensor) -> Tensor:
-        return values.unflatten(0, (rows // num_workers, num_workers)).transpose(0, 1)  # [N·B, T] → [N, B, T]
+        return values.unflatten(0, (num_rows // num_workers, num_workers)).transpose(0, 1)  # [N·B, T] → [N, B, T]
 
     return Batch(split(batch.tokens), split(batch.targets), batch.num_targets)
 
@@ -52,10 +52,9 @@ class BatchBuffer:
     """Collects uint16 rows of T + 1 tokens, converting them to int64 directly in the buffer that is sent to the device.
 
     On CUDA, inputs and targets share one pinned tensor [2, B, T], which is transferred in a single non-blocking copy.
-    The
-    buffer can be dropped immediately, because torch's pinned allocator does not reuse it until the copy has finished.
-    On
-    CPU they are two NumPy arrays, because creating and splitting tensors would cost as much as filling them.
+    The buffer can be dropped immediately, because torch's pinned allocator does not reuse the memory until the copy has
+    finished. On CPU, inputs and targets are two NumPy arrays, because creating and splitting tensors would cost as much
+    as filling them.
     """
 
     def __init__(self, num_rows: int, *, context_length: int, device: torch.device) -> None:

@@ -2,7 +2,8 @@
 
 A cache is a folder with the shards of two splits, `train` and `validation`, an exact copy of the tokenizer, and
 `manifest.json`, which is written last. A split is the concatenation of its shards, and every shard except the last has
-`shard_tokens` tokens. Does not import torch, so that a cache can be inspected on a login node.
+`shard_tokens` tokens. Training reads a split in blocks: sequences of T + 1 tokens, which give T targets (predicted
+tokens). This module does not import torch, so that a cache can be inspected on a login node.
 
 Manifest keys:
 
@@ -12,8 +13,8 @@ Manifest keys:
     shard_tokens                tokens per full shard
     source                      `kind`, and the settings that identify the corpus
     tokenizer                   `origin` (file, train or a repository), `revision`, `fingerprint` (SHA-256 of the file),
-                                `vocab_size`, `eos_token`; null for `markov`. `whole` is true or absent: see
-                                `Tokenizer.is_whole`
+                                `vocab_size`, `eos_token`; null for `markov`. `whole` is true or absent, and
+                                records how added tokens were encoded; see `Tokenizer.is_whole`
     shuffle                     size (`documents`) and `seed` of the shuffle buffer; null for `markov`
     entropy_floor, entropy_std  entropy rate and standard deviation of -ln p, nats per token; null or absent for text
     validation_complete         whether the cache has the entire validation split
@@ -88,14 +89,14 @@ class Shard:
         except OSError as error:
             raise DataError(f"{self.path}: cannot read shard ({error.strerror}). {_CORRUPT_HINT}") from None
         if size != 2 * self.num_tokens:
-            raise DataError(f"{self.path}: has {size} bytes, expected {2 * self.num_tokens}. {_CORRUPT_HINT}")
+            raise DataError(f"{self.path}: the shard has {size} bytes, expected {2 * self.num_tokens}. {_CORRUPT_HINT}")
 
     def check_hash(self) -> None:
         """Hash the file and raise DataError unless the SHA-256 matches the manifest."""
         with self.path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
         if digest != self.sha256:
-            raise DataError(f"{self.path}: has sha256 {digest}, expected {self.sha256}. {_CORRUPT_HINT}")
+            raise DataError(f"{self.path}: the shard has sha256 {digest}, expected {self.sha256}. {_CORRUPT_HINT}")
 
 
 _CORRUPT_HINT = "The cache is corrupt. Delete its folder and prepare it again."
@@ -113,7 +114,7 @@ class TokenSplit:
             last shard group is final.
         shards: The files, in order.
         vocab_size: V. A larger id in a shard indicates corruption.
-        row_targets: T if the split consists of packed rows of T + 1 tokens, which are then its blocks. None for a
+        row_targets: With sequence packing, the number of targets T per row; each row is one block. None for a
             continuous token stream, which can be cut into blocks of any length.
     """
 
@@ -189,7 +190,7 @@ class TokenSplit:
             _read_tokens(self.shards[index].path, offset, piece)
             if int(piece.max()) >= self.vocab_size:
                 raise DataError(
-                    f"{self.shards[index].path}: contains id {piece.max()}, but the vocabulary size is "
+                    f"{self.shards[index].path}: the shard contains id {piece.max()}, but the vocabulary size is "
                     f"{self.vocab_size}. {_CORRUPT_HINT}"
                 )
             index, num_read = index + 1, num_read + length
@@ -283,8 +284,10 @@ def describe_cache(cache: TokenCache) -> str:
     """Format the path and token counts of a cache as one line."""
     train, validation = cache.train.num_tokens, cache.validation.num_tokens
     line = f"{cache.path}: {train:,} training and {validation:,} validation tokens"
-    unknown = sum(count_unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
-    return line + (f", {100 * unknown / (train + validation):.2g}% of them unknown to the tokenizer" if unknown else "")
+    num_unknown = sum(count_unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
+    return line + (
+        f", {100 * num_unknown / (train + validation):.2g}% of them unknown to the tokenizer" if num_unknown else ""
+    )
 
 
 def count_unknown_tokens(shards: Iterable[Mapping[str, Any]]) -> int:
@@ -314,13 +317,13 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
     if manifest.get("dtype") != DTYPE:
         raise DataError(f"{file}: unsupported dtype {manifest.get('dtype')!r}; expected {DTYPE}.")
     if manifest.get("identity") != manifest_identity(manifest):
-        raise DataError(f"{file}: was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
+        raise DataError(f"{file} was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest
 
 
 def _format_missing_cache(path: Path, command: str | None) -> str:
-    generic = f"`llama-c4 prepare … data.cache_dir={path}` with the run's settings"
-    hint = generic if command is None else f"`{command}`"
+    generic_command = f"`llama-c4 prepare … data.cache_dir={path}` with the run's settings"
+    hint = generic_command if command is None else f"`{command}`"
     partial = partial_path(path)
     if partial.exists():
         return f"data.cache_dir={path}: preparation is incomplete ({partial.name}). Finish it with {hint}"
@@ -344,7 +347,9 @@ def _build_split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSpl
         row_targets=manifest["rows"]["context_length"] if name == "train" and "rows" in manifest else None,
     )
     if split.num_tokens != record["tokens"] or any(s.num_tokens != manifest["shard_tokens"] for s in shards[:-1]):
-        raise DataError(f"{path / MANIFEST}: the {name} shards do not add up to {record['tokens']} tokens")
+        raise DataError(
+            f"{path / MANIFEST}: the {name} shards do not add up to {record['tokens']} tokens. {_CORRUPT_HINT}"
+        )
     return split
 
 

@@ -1,4 +1,7 @@
-"""Check that a token cache matches a config: corpus, tokenizer, vocabulary and token count."""
+"""Check that a token cache matches a config: corpus, tokenizer, vocabulary and token count.
+
+A block is one training sequence of T targets (predicted tokens).
+"""
 
 from __future__ import annotations
 
@@ -47,6 +50,7 @@ from llama_c4.data.sources.text_files import translate_read_errors
 from llama_c4.data.tokenization.tokenizer import compute_file_fingerprint, read_tokenizer
 
 OTHER_SETTINGS = "was prepared with different settings"
+"""Phrase by which callers recognize the error of `reject_differences`."""
 _HINT_START = re.compile(r";|\.(?= [A-Z]|$)")
 _SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 
@@ -54,9 +58,8 @@ _SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 def check_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> None:
     """Check that a cache matches a data config.
 
-    Needs neither the network nor the corpus, so it runs before every training run. Corpus and tokenizer paths that do
-    not
-    exist on this machine cannot be compared and are assumed to match.
+    The check needs neither the network nor the corpus, so it runs before every training run. If a corpus or tokenizer
+    path does not exist on this machine, it cannot be compared and is assumed to match.
 
     Raises:
         DataError: The corpus, tokenizer or vocabulary differs. The message lists the differences.
@@ -86,20 +89,23 @@ def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> li
     """List the differences between a cache and a data config, one per line; see `check_cache`."""
     if isinstance(data, MarkovConfig):
         return compare_settings(cache.manifest, build_markov_settings(data, vocab_size=vocab_size))
-    rows = build_row_settings(data)
+    row_settings = build_row_settings(data)
     if isinstance(data, TokenFilesConfig):
-        return compare_settings(cache.manifest, build_token_file_settings(data, vocab_size=vocab_size) | rows)
+        return compare_settings(cache.manifest, build_token_file_settings(data, vocab_size=vocab_size) | row_settings)
     is_local_c4 = isinstance(data, C4FilesConfig)
     source = C4Files(train=[], validation=[]) if is_local_c4 else build_source(data, temporary_dir=Path())
-    differences = compare_settings(cache.manifest, build_text_settings(data, source, vocab_size=vocab_size) | rows)
+    differences = compare_settings(
+        cache.manifest, build_text_settings(data, source, vocab_size=vocab_size) | row_settings
+    )
     differences += compare_tokenizer(cache.manifest, data, fetch=False)
     return differences + (_compare_moved_files(cache, data) if isinstance(data, C4FilesConfig | FilesConfig) else [])
 
 
 def _compare_moved_files(cache: TokenCache, data: C4FilesConfig | FilesConfig) -> list[str]:
-    """Compare a cache's source files, by name and size, with the files at a new location, which may be a copy.
+    """Compare a cache's source files with `data.files` by name and size, if that is not the original location.
 
-    The original location is not compared: its files may have grown since preparation, and runs must still resume.
+    Files at the original location are not compared: they may have grown since preparation, and runs must still be able
+    to resume.
     """
     if _is_original_location(cache, "files", data.files):
         return []
@@ -128,7 +134,7 @@ def _is_original_location(cache: TokenCache, name: str, location: str | None) ->
 
 
 MAX_COMPARED_FILES = 1000
-"""Limit on the source files that a run compares with its cache. More would add seconds to every startup."""
+"""A run compares its source files with the cache only up to this many files. More would slow down every startup."""
 
 
 def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
@@ -163,11 +169,14 @@ def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
 
 
 def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
-    """Raise DataError if the configured tokenizer file is missing, unless the cache was prepared from that path."""
-    is_file = resolve_tokenizer_origin(data)[0] == "file" and not _is_original_location(
+    """Raise DataError if the configured tokenizer file is missing.
+
+    The file may be missing if the cache was prepared from that same path, because the cache has a copy.
+    """
+    is_new_path = resolve_tokenizer_origin(data)[0] == "file" and not _is_original_location(
         cache, "tokenizer", data.tokenizer
     )
-    if is_file and compute_file_fingerprint(data.tokenizer) is None:
+    if is_new_path and compute_file_fingerprint(data.tokenizer) is None:
         read_tokenizer(Path(data.tokenizer).expanduser(), eos_token=data.eos_token)
 
 
@@ -175,7 +184,7 @@ def reject_differences(cache: TokenCache, differences: list[str], *, hint: str =
     """Raise DataError if there are any differences. `hint` is shown before the standard hints."""
     if differences:
         raise DataError(
-            f"data.cache_dir={cache.path}: {OTHER_SETTINGS}:\n  "
+            f"data.cache_dir={cache.path}: the cache {OTHER_SETTINGS}:\n  "
             + "\n  ".join(differences)
             + f"\n{hint}To use these settings, choose another data.cache_dir, or delete that cache and prepare again."
         )
@@ -183,11 +192,11 @@ def reject_differences(cache: TokenCache, differences: list[str], *, hint: str =
 
 def compare_settings(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -> list[str]:
     """List the settings that differ from a manifest, such as `shuffle.seed: 42 in the cache, 7 requested`."""
-    omitted = flatten_keys({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
-    cached = omitted | flatten_keys(manifest)
+    omitted_defaults = flatten_keys({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
+    cached = omitted_defaults | flatten_keys(manifest)
     return [
         _SHA256.sub(r"\1", f"{key}: {cached.get(key)} in the cache, {value} requested")
-        for key, value in (omitted | flatten_keys(settings)).items()
+        for key, value in (omitted_defaults | flatten_keys(settings)).items()
         if cached.get(key) != value
     ]
 
@@ -226,14 +235,14 @@ def compare_files(
 ) -> list[str]:
     """List the differences in name, size and content between a cache's source files and the current files.
 
-    If the cache covers only a prefix of its corpus, additional files may follow. If it covers the entire corpus, they
-    are a
-    difference, because they would have changed the shuffle.
+    If the cache covers only a prefix of its corpus, new files after that prefix are ignored. If the cache covers the
+    entire corpus, any new file counts as a difference, because it would have changed the shuffle.
 
     Args:
         cache: The token cache.
         list_files: Returns the current files of a split.
-        hashed: Hash the files that were modified after preparation, if preparation read them completely.
+        hashed: Also compare contents. A file is hashed only if it was modified after preparation and preparation read
+            it to its end.
     """
     # Keyed by message, so that a file shared by both splits is reported once.
     differences, tokenizer_file = dict[str, str](), cache.path / TOKENIZER
@@ -279,9 +288,9 @@ def _format_files(files: list[tuple[str, int]]) -> str:
     return ", ".join(labels if len(labels) <= 4 else [*labels[:2], "…", labels[-1]]) or "none"
 
 
-def has_enough_tokens(split: TokenSplit, target: int | None) -> bool:
-    """Check whether a split has `target` tokens or its source is exhausted. None requests the entire source."""
-    return split.complete or (target is not None and split.num_tokens >= target)
+def has_enough_tokens(split: TokenSplit, min_tokens: int | None) -> bool:
+    """Check whether a split has `min_tokens` tokens or its source is exhausted. None requires the entire source."""
+    return split.complete or (min_tokens is not None and split.num_tokens >= min_tokens)
 
 
 def find_capacity_error(
@@ -302,9 +311,11 @@ def find_capacity_error(
         data: The data config, which sets the loader, the shuffle groups and the source.
         needed_blocks: Blocks that the entire run consumes.
         context_length: T, targets per block.
-        num_workers: Workers that share the blocks. A suggested smaller budget is a multiple of this number.
+        num_workers: Number of simulated decentralized workers. If the message suggests a smaller budget, its block
+            count is a multiple of this number.
         budget: The config key of the token budget, for the message. May be preceded by a `KEY=null` override.
-        budget_multiplier: Factor by which an experimental control scales the configured budget.
+        budget_multiplier: Ratio of the run's actual budget to the configured budget. The suggested value is divided by
+            it.
         command: Formats the `prepare` command for this config with the given overrides.
     Returns:
         An error message with the command that prepares enough tokens, or None if the cache is large enough.
@@ -312,33 +323,33 @@ def find_capacity_error(
     if data.fixed_tokens is not None:
         needed_blocks = data.fixed_tokens // context_length
     blocks_per_pass = _count_blocks_per_pass(cache, data, context_length)
-    usable = count_usable_blocks(cache, data, context_length)
-    if needed_blocks <= usable:
+    usable_blocks = count_usable_blocks(cache, data, context_length)
+    if needed_blocks <= usable_blocks:
         return None
     command = command or (lambda changes: " ".join(["llama-c4 prepare …", *(f"{k}={v}" for k, v in changes.items())]))
-    needed = tokens_needed(data, total_blocks=needed_blocks, context_length=context_length)
+    required_tokens = tokens_needed(data, total_blocks=needed_blocks, context_length=context_length)
     problem = (
         f"data.cache_dir={cache.path}: the run needs {needed_blocks} blocks of {context_length} targets, but the "
-        f"cache's {cache.train.num_tokens} training tokens provide {usable}"
+        f"cache's {cache.train.num_tokens} training tokens provide {usable_blocks}"
     )
     if data.passes > 1:
         problem += f" with data.passes={data.passes}"
-    divisible = usable - usable % num_workers
-    reduce_hint = f"set {budget}={math.floor(divisible * context_length / budget_multiplier)}"
+    suggested_blocks = usable_blocks - usable_blocks % num_workers
+    reduce_hint = f"set {budget}={math.floor(suggested_blocks * context_length / budget_multiplier)}"
     if data.fixed_tokens is not None:
-        reduce_hint = f"set data.fixed_tokens={divisible * context_length}"
-    alternative = f", or {reduce_hint}" if divisible else ""
-    if not usable and cache.train.num_blocks(context_length) >= needed_blocks:
+        reduce_hint = f"set data.fixed_tokens={suggested_blocks * context_length}"
+    alternative = f", or {reduce_hint}" if suggested_blocks else ""
+    if not usable_blocks and cache.train.num_blocks(context_length) >= needed_blocks:
         alternative = ", or choose loader=v1, which does not need a full shard group"
     if isinstance(data, MarkovConfig):
-        overrides = {"data.train_tokens": needed, "data.cache_dir": f"{cache.path}-{needed}"}
+        overrides = {"data.train_tokens": required_tokens, "data.cache_dir": f"{cache.path}-{required_tokens}"}
         return f"{problem}. Prepare a larger cache: `{command(overrides)}`{alternative}"
     if cache.train.complete:
         passes_hint = f"set data.passes={-(-needed_blocks // blocks_per_pass)} to repeat the corpus, or "
         repeat_hint = passes_hint if blocks_per_pass and data.fixed_tokens is None else ""
         return f"{problem}, and the corpus is exhausted. Data is not repeated by default: {repeat_hint}{reduce_hint}"
-    by_budget = isinstance(data, C4Config | HubConfig | TokenFilesConfig) and data.train_tokens is None
-    prepare_command = command({} if by_budget else {"data.train_tokens": needed})
+    is_sized_by_budget = isinstance(data, C4Config | HubConfig | TokenFilesConfig) and data.train_tokens is None
+    prepare_command = command({} if is_sized_by_budget else {"data.train_tokens": required_tokens})
     return f"{problem}. Prepare more tokens: `{prepare_command}`{alternative}"
 
 

@@ -1,4 +1,4 @@
-"""Report what each split of a cache contains, what was dropped, and signs of a wrong split."""
+"""Report what each split of a cache contains and what was dropped, and warn if the split looks wrong."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from llama_c4.data.sources.text_files import has_row_suffix, strip_compression_s
 from llama_c4.data.split_overlap import Overlap, measure_overlap
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 
-_LISTED_FILES = 6
+_MAX_LISTED_FILES = 6
 _COMMON_SEPARATOR = "<|endoftext|>"
 _SEARCHED_TOKENS = 1 << 16
-_NOTABLE_OVERLAP = 0.01
+_OVERLAP_WARNING_THRESHOLD = 0.01
 _DEFAULT_HOLDOUT_EVERY = 20
 
 
@@ -40,8 +40,8 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         line += f" from {_format_files([file['name'] for file in files])}" if files else ""
         lines.append(f"{split.name}: {line}" + ("" if split.complete else "; stopped at the requested token count"))
     if isinstance(data, FilesConfig) and _shares_files(cache, data):
-        first = cache.manifest["splits"]["validation"]["files"][0]["name"]
-        held_out = f"the first of every {data.holdout_every} documents, starting in {first}"
+        first_file = cache.manifest["splits"]["validation"]["files"][0]["name"]
+        held_out = f"the first of every {data.holdout_every} documents, starting in {first_file}"
         if data.holdout_fraction is not None:
             held_out = f"the last {100 * data.holdout_fraction:g}% of each document"
         lines.append(f"both splits are drawn from the same files: validation gets {held_out}")
@@ -50,14 +50,14 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         skipped[reason].append(name)
     lines += [f"skipped, {reason}: {_format_files(names)}" for reason, names in skipped.items()]
     if skipped and isinstance(data, FilesConfig):
-        lines.append("to train on skipped files, select them with a glob and set data.split_by_name=false")
+        lines.append("to train on the skipped files, select them with a glob and set data.split_by_name=false")
     if AMBIGUOUS in skipped:
         warnings.append(
             f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and were not used. Select validation data with "
             "data.validation_files, or treat all files as one corpus with data.split_by_name=false."
         )
-    if rows := describe_skipped_rows(cache.manifest):
-        lines.append(rows)
+    if skipped_rows := describe_skipped_rows(cache.manifest):
+        lines.append(skipped_rows)
     if (packing := provenance.get("packing")) and (dropped := packing["read"] - packing["kept"]) > 0:
         lines.append(
             f"sequence packing dropped {dropped:,} of {packing['read']:,} tokens read "
@@ -67,48 +67,53 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         lines.append("duplicates: not counted, because data.document_begin=null")
     else:
         lines.append(f"duplicates: {overlap.describe()}")
-    if overlap.share > _NOTABLE_OVERLAP:
+    if overlap.share > _OVERLAP_WARNING_THRESHOLD:
         warnings.append(
-            f"{overlap.share:.1%} of the validation tokens are trained on; validation loss will be too low."
+            f"{overlap.share:.1%} of the validation tokens are in documents that also occur in the training split, so "
+            "the validation loss will be too low."
         )
     names = {file["name"] for file in cache.manifest["splits"]["train"]["files"]}
-    if copies := sorted(
+    if compressed_copies := sorted(
         name for name in names if name != strip_compression_suffix(name) and strip_compression_suffix(name) in names
     ):
-        warnings.append(f"{_format_files(copies)} were also read in uncompressed form. Select one copy with a glob.")
+        warnings.append(
+            f"{_format_files(compressed_copies)} were also read in uncompressed form. Select one copy with a glob."
+        )
     if isinstance(data, FilesConfig):
-        warnings.extend(_ineffective_settings(cache, data))
+        warnings.extend(_find_ineffective_settings(cache, data))
     return lines, warnings
 
 
 def split_warnings(cache: TokenCache) -> list[str]:
-    """Warn if the manifest of a legacy cache shows that held-out files were mixed with the training files."""
+    """Return a warning if a cache built by an older version trains on files named as validation or test data."""
     splits = {file["name"]: infer_split(file["name"]) for file in cache.manifest["splits"]["train"]["files"]}
     held_out = [name for name, split in splits.items() if split in ("validation", "test")]
     if not held_out or len(set(splits.values())) == 1 or not is_legacy(cache.path):
         return []
     message = (
-        f"data.cache_dir={cache.path}: the training split was drawn from {_format_files(held_out)} named as validation "
+        f"data.cache_dir={cache.path}: the training split includes {_format_files(held_out)} named as validation "
         "or test data. The cache is used unchanged. Prepare a new data.cache_dir to split by file name."
     )
     return [message]
 
 
 def _shares_files(cache: TokenCache, data: FilesConfig) -> bool:
+    """Check whether the training and validation splits were drawn from the same files."""
     train, validation = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
     return data.validation_files is None and all(train[0][key] == validation[0][key] for key in ("name", "bytes"))
 
 
-def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
+def _find_ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
+    """Yield a warning for each holdout or separator setting that did not have its intended effect."""
     train = cache.manifest["splits"]["train"]["files"]
     is_interleaved = _shares_files(cache, data) and data.holdout_fraction is None
     if not is_interleaved and data.holdout_every != _DEFAULT_HOLDOUT_EVERY:
-        yield f"data.holdout_every={data.holdout_every}: has no effect with validation files or data.holdout_fraction."
+        yield f"data.holdout_every={data.holdout_every} has no effect with validation files or data.holdout_fraction."
     num_documents = cache.train.num_documents + (cache.validation.num_documents if is_interleaved else 0)
     is_unsplit = cache.train.complete and cache.validation.complete and num_documents <= len(train)
     if data.separator is not None and (is_unsplit or all(has_row_suffix(file["name"]) for file in train)):
         yield (
-            f"data.separator='{data.separator}': did not split any training file. It must match a whole line of a "
+            f"data.separator='{data.separator}' did not split any training file. It must match a whole line of a "
             "plain text file. For one document per line, use 'data.separator=\\n'."
         )
     if data.separator is None and not any(has_row_suffix(file["name"]) for file in train):
@@ -121,5 +126,5 @@ def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]
 
 
 def _format_files(names: Sequence[str]) -> str:
-    listed = names if len(names) <= _LISTED_FILES else [*names[: _LISTED_FILES - 1], "…", names[-1]]
+    listed = names if len(names) <= _MAX_LISTED_FILES else [*names[: _MAX_LISTED_FILES - 1], "…", names[-1]]
     return f"{format_count(len(names), 'file')} ({', '.join(listed)})"

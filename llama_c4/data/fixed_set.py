@@ -1,10 +1,8 @@
-"""The fixed set: the first blocks of a cache, which a run trains on repeatedly.
+"""Stream the fixed set: the first M blocks of a cache, which a run trains on repeatedly.
 
-Pass k over M blocks covers stream positions [k·M, (k+1)·M). Full-batch updates read the set in file order in every
-pass, so each micro-batch always has the same blocks. With smaller updates, pass k is shuffled with the seed
-SeedSequence([seed, 2, k]).
-
-Notation: M blocks in the set, T targets per block.
+A block is one sequence of T targets (predicted tokens). Pass k over the set covers stream positions [k·M, (k+1)·M).
+Full-batch training reads the set in file order in every pass, so each micro-batch always has the same blocks. If a
+batch is smaller than the set, pass k is shuffled with the seed SeedSequence([seed, 2, k]).
 """
 
 from __future__ import annotations
@@ -76,7 +74,7 @@ class FixedSetStream:
         return self.blocks.gather(blocks, device=self._device)
 
     def digest(self, num_blocks: int) -> str:
-        """Compute the digest of the first pass, which determines the later passes."""
+        """Hash the content and order of the first pass. That pass determines all later passes."""
         length = self.blocks.context_length
         return compute_stream_digest(
             self._split, [self._cached_pass_order(0)], num_blocks=num_blocks, context_length=length
@@ -90,7 +88,7 @@ class FixedSetStream:
         return {**self._identity, "cursor": cursor}
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError, with both values, unless this stream matches the saved stream."""
+        """Raise CheckpointError if a setting differs from the saved state. The message shows both values."""
         if state.get("version") != "fixed":
             raise CheckpointError(
                 "data.fixed_tokens: this run uses a fixed set, but the checkpoint's run did not. "

@@ -1,13 +1,15 @@
-"""Store a fixed set (the first blocks of a cache) in the file layout of published full-batch runs.
+"""Store a fixed set (a fixed training subset) in the file layout of shawnghu/nanogpt-fullbatch.
+
+The set is the first M blocks of a cache, one per row. A block is a sequence of T targets (predicted tokens).
 
     train_tokens.npy             uint16 [M, T + 1]: inputs are row[:T], targets row[1:]
     attention_segment_ends.npy   int32 [M, segments]: ascending ends of each row's attention segments, padded with T;
                                  with sequence packing, there is a leading 0 and at least T / 128 columns
     dataset_info.json            specification, source, checksums and the digest of the set
 
-The same cache and specification give identical files, even after the cache is extended. Does not import torch.
-
-Notation: M rows, T targets per row; `segments` is the largest number of segments in any row.
+Tokens attend only within their segment, and `segments` is the largest number of segments in any row. A *published* set
+is one that nanogpt-fullbatch wrote. The same cache and specification give identical files, even after the cache is
+extended. Does not import torch.
 """
 
 from __future__ import annotations
@@ -41,9 +43,9 @@ class FixedSetSpec:
     Attributes:
         num_rows: M. Row k is block k of the training split.
         context_length: T.
-        document_end: The last token of a segment; None does not split at document ends.
+        document_end: Id of the token that ends a segment; None does not split at document ends.
         segment_cap: Maximum segment length; None for no limit.
-        document_begin: The first token of a segment, as an alternative to `document_end`.
+        document_begin: Id of the token that starts a segment, as an alternative to `document_end`.
     """
 
     num_rows: int
@@ -85,10 +87,10 @@ class FixedSet:
         Raises:
             DataError: The context length does not divide T.
         """
-        targets = self.tokens.shape[1] - 1
-        if targets % context_length:
-            raise DataError(f"rows of {targets} targets cannot be cut into blocks of {context_length}")
-        if targets == context_length:
+        row_targets = self.tokens.shape[1] - 1
+        if row_targets % context_length:
+            raise DataError(f"rows of {row_targets} targets cannot be cut into blocks of {context_length}")
+        if row_targets == context_length:
             return self.tokens
         return sliding_window_view(self.tokens, context_length + 1, axis=1)[:, ::context_length].reshape(
             -1, context_length + 1
@@ -98,8 +100,9 @@ class FixedSet:
 def make_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     """Write a fixed set, or verify the existing set in the folder, and return its digest.
 
-    A set published by nanogpt-fullbatch is compared with the specified set, and its checksum serves as the digest. That
-    needs only its dataset_info.json, but the arrays are also compared if they were downloaded.
+    If the folder contains a set published by nanogpt-fullbatch, that set is compared with the cache, and its checksum
+    is returned as the digest. The comparison needs only dataset_info.json; the tokens are also compared if they were
+    downloaded.
 
     Raises:
         DataError: The folder contains a different or corrupt set, or `write_fixed_set` fails.
@@ -115,7 +118,7 @@ def make_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
         differences = "".join(
             f"\n  {key}: {info.get(key)} in the folder, {requested[key]} requested" for key in mismatched
         )
-        raise DataError(f"{folder}: contains a different fixed set. Choose another folder.{differences}")
+        raise DataError(f"{folder} contains a different fixed set. Choose another folder.{differences}")
     return str(info["identity"])
 
 
@@ -137,19 +140,19 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
         with atomic_folder(folder) as temporary:
             ends, checksum = _write_tokens(temporary / TOKENS, cache, spec)
             is_packed = cache.train.row_targets is not None
-            stacked = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
-            np.save(temporary / SEGMENT_ENDS, stacked, allow_pickle=False)
-            files = {name: _sha256(temporary / name) for name in (TOKENS, SEGMENT_ENDS)}
+            padded_ends = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
+            np.save(temporary / SEGMENT_ENDS, padded_ends, allow_pickle=False)
+            files = {name: _hash_file(temporary / name) for name in (TOKENS, SEGMENT_ENDS)}
             info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
             info["identity"] = manifest_identity(info)
             (temporary / INFO).write_text(format_strict_json(info), encoding="utf-8")
             for file in temporary.iterdir():
                 sync_file(file)
     except FileExistsError:
-        raise DataError(f"{folder}: already exists and will not be overwritten. Choose another folder.") from None
+        raise DataError(f"{folder} already exists and will not be overwritten. Choose another folder.") from None
     except OSError as error:
-        needed = 2 * spec.num_rows * (spec.context_length + 1)
-        raise TrainingError(describe_write_error(folder, error, needed_bytes=needed)) from error
+        num_bytes = 2 * spec.num_rows * (spec.context_length + 1)
+        raise TrainingError(describe_write_error(folder, error, needed_bytes=num_bytes)) from error
     return info["identity"]
 
 
@@ -177,11 +180,11 @@ def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
 
 
 def check_segments(folder: Path, model: ModelConfig) -> None:
-    """Check that a set's stored segments match the model's attention mask, and verify a published checksum.
+    """Check that a set's stored segments match the model's attention mask, and verify a published set's checksum.
 
     Args:
-        folder: Contains the arrays. Missing arrays are not checked.
-        model: A model that attends across documents accepts any segments.
+        folder: The set's folder. An array that is missing from it is not checked.
+        model: The model config. If the model attends across documents, the segments are not checked.
     Raises:
         DataError: The segments or the checksum differ, or the arrays cannot be read.
     """
@@ -195,15 +198,16 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
         raise DataError(f"{folder}: cannot be read as a fixed set ({error}). Download it again.") from error
     length = tokens.shape[1] - 1
     spec = FixedSetSpec.from_model(model, fixed_tokens=0)
-    step = max(1, _CHUNK_TOKENS // length)
-    for first in range(0, len(tokens), step):
-        for row, expected_ends in enumerate(_find_row_segment_ends(tokens[first : first + step], spec), start=first):
+    rows_per_chunk = max(1, _CHUNK_TOKENS // length)
+    for first in range(0, len(tokens), rows_per_chunk):
+        for row, expected_ends in enumerate(
+            _find_row_segment_ends(tokens[first : first + rows_per_chunk], spec), start=first
+        ):
             if not np.array_equal(ends[row][ends[row] < length], expected_ends[:-1]):
                 raise DataError(
                     f"{folder / SEGMENT_ENDS}: the segments of row {row} do not match model.name={model.name} with "
                     f"model.segment_cap={model.segment_cap} and document token {get_document_token(model)}. "
-                    f"Use the model "
-                    "that the set was built for, or delete this file."
+                    "Use the model that the set was built for, or delete this file."
                 )
 
 
@@ -212,18 +216,19 @@ def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
     if spec.num_rows > available:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
         raise DataError(
-            f"{cache.path}: has {available} blocks of {spec.context_length} targets, but needs {spec.num_rows}. {hint}."
+            f"{cache.path}: the cache has {available} blocks of {spec.context_length} targets, but the fixed set "
+            f"needs {spec.num_rows}. {hint}."
         )
 
 
 def _compute_checksum(chunks: Iterable[np.ndarray], *, first_row: int = 0) -> int:
-    """Compute Σ_k (k + 1) · Σ inputs of row k, exactly, over consecutive chunks of rows [n, T + 1]."""
+    """Compute Σ_k (k + 1) · (sum of the input ids of row k) in exact integers, from chunks of rows [n, T + 1]."""
     sums = (total for rows in chunks for total in rows[:, :-1].sum(axis=1, dtype=np.int64).tolist())
     return sum(number * total for number, total in enumerate(sums, start=first_row + 1))
 
 
 def _read_published_checksum(folder: Path) -> int | None:
-    """Read the checksum of a set that another program wrote. Returns None for any other folder."""
+    """Read the checksum of a published set. Returns None if the folder does not contain a published set."""
     if not (folder / INFO).is_file():
         return None
     try:
@@ -242,23 +247,35 @@ def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
     except (OSError, ValueError, EOFError, IndexError) as error:
         raise DataError(f"{folder / TOKENS}: cannot be read as rows of tokens ({error}). Download it again.") from error
     if checksum != expected:
-        raise DataError(f"{folder / TOKENS}: has checksum {checksum}, but {INFO} has {expected}. Download it again.")
+        raise DataError(
+            f"{folder / TOKENS}: the tokens have checksum {checksum}, but {INFO} records {expected}. "
+            "Download the file again."
+        )
     return tokens
 
 
 def _compare_with_published(folder: Path, cache: TokenCache, spec: FixedSetSpec, expected: int) -> None:
     """Raise DataError unless the cache contains the tokens of a published set."""
     _check_capacity(cache, spec)
-    hint = "Use the published data.files, data.fixed_tokens, data.longest_document and model.context_length"
+    hint = (
+        "Use the same data.files, data.fixed_tokens, data.longest_document and model.context_length as the run that "
+        "created the set"
+    )
     if (checksum := _compute_checksum(_read_rows(cache, spec))) != expected:
-        raise DataError(f"{folder / INFO}: checksum={expected}, but the local set has {checksum}. {hint}.")
+        raise DataError(
+            f"{folder / INFO} records checksum={expected}, but the tokens in your cache have checksum {checksum}. "
+            f"{hint}."
+        )
     if not (folder / TOKENS).exists():
         return
-    # The checksum ignores the order within a row, and a row's last target.
+    # Compare the tokens too: the checksum ignores the order within a row and each row's last target.
     tokens, first = _verify_tokens(folder, expected), 0
     for rows in _read_rows(cache, spec):
         if not np.array_equal(rows, tokens[first : first + len(rows)]):
-            raise DataError(f"{folder / TOKENS}: matches the local set's checksum, but has different tokens. {hint}.")
+            raise DataError(
+                f"{folder / TOKENS} differs from the tokens in your cache, although the checksums (which ignore token "
+                f"order within a row) match. {hint}."
+            )
         first += len(rows)
 
 
@@ -271,7 +288,7 @@ def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
         or (tokens.ndim, ends.ndim, len(ends)) != (2, 2, len(tokens))
     ):
         shapes = f"{tokens.dtype} {list(tokens.shape)} and {ends.dtype} {list(ends.shape)}"
-        raise DataError(f"{folder}: contains {shapes}; expected uint16 [M, T + 1] and int32 [M, segments].")
+        raise DataError(f"{folder}: the arrays are {shapes}; expected uint16 [M, T + 1] and int32 [M, segments].")
     return tokens, ends if ends[:, :1].any() else ends[:, 1:]
 
 
@@ -324,12 +341,12 @@ def _write_tokens(path: Path, cache: TokenCache, spec: FixedSetSpec) -> tuple[li
 
 def _read_rows(cache: TokenCache, spec: FixedSetSpec) -> Iterator[np.ndarray]:
     """Yield the rows in order, in chunks [n, T + 1]."""
-    length, distance = spec.context_length, cache.train.block_stride(spec.context_length)
-    step = max(1, _CHUNK_TOKENS // length)
-    for first in range(0, spec.num_rows, step):
-        count = min(step, spec.num_rows - first)
-        tokens = cache.train.read(first * distance, (count - 1) * distance + length + 1)
-        yield sliding_window_view(tokens, length + 1)[::distance]
+    length, stride = spec.context_length, cache.train.block_stride(spec.context_length)
+    rows_per_chunk = max(1, _CHUNK_TOKENS // length)
+    for first in range(0, spec.num_rows, rows_per_chunk):
+        count = min(rows_per_chunk, spec.num_rows - first)
+        tokens = cache.train.read(first * stride, (count - 1) * stride + length + 1)
+        yield sliding_window_view(tokens, length + 1)[::stride]
 
 
 def _pad_segment_ends(rows: list[np.ndarray], *, padding: int, is_packed: bool) -> np.ndarray:
@@ -347,10 +364,10 @@ def _pad_segment_ends(rows: list[np.ndarray], *, padding: int, is_packed: bool) 
 def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
     """Describe the specification and the source. The result stays the same when the cache is extended."""
     packing = "row k holds training tokens [k T, (k + 1) T]; neighbouring rows share a token"
-    optional: dict[str, Any] = {} if spec.document_begin is None else {"document_begin": spec.document_begin}
+    optional_fields: dict[str, Any] = {} if spec.document_begin is None else {"document_begin": spec.document_begin}
     if cache.train.row_targets is not None:
         packing = "a row begins with a document and shares no token with another one"
-        optional["longest_document"] = cache.manifest["rows"]["longest_document"]
+        optional_fields["longest_document"] = cache.manifest["rows"]["longest_document"]
     return {
         "format": FORMAT,
         "version": VERSION,
@@ -360,7 +377,7 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
         "packing": packing,
         "document_end": spec.document_end,
         "segment_cap": spec.segment_cap,
-        **optional,
+        **optional_fields,
         "vocab_size": cache.vocab_size,
         **{key: cache.manifest.get(key) for key in ("source", "tokenizer", "shuffle")},
     }
@@ -370,12 +387,18 @@ def _check_info(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
     if info.get("version") != VERSION:
         raise DataError(f"{folder / INFO}: unsupported version {info.get('version')!r}; expected version {VERSION}.")
     if info.get("identity") != manifest_identity(info):
-        raise DataError(f"{folder / INFO}: was edited. Write the fixed set again.")
+        raise DataError(
+            f"{folder / INFO} was edited after it was written. Delete the folder and recreate it with "
+            f"`llama-c4 prepare … --fixed-set {folder}`."
+        )
     for name, digest in info["files"].items() if verify else ():
-        if _sha256(folder / name) != digest:
-            raise DataError(f"{folder / name}: is corrupt (checksum mismatch). Write the fixed set again.")
+        if _hash_file(folder / name) != digest:
+            raise DataError(
+                f"{folder / name} is corrupt (checksum mismatch). Delete the folder and recreate it with "
+                f"`llama-c4 prepare … --fixed-set {folder}`."
+            )
 
 
-def _sha256(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

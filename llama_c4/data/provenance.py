@@ -1,8 +1,8 @@
 """Read `provenance.json`, which records how a cache was prepared.
 
-It is separate from the manifest because the manifest's hash is the cache identity. All keys are optional:
+The file is separate from the manifest, so that its content does not affect the cache identity. All keys are optional:
 
-    legacy          true if the cache extends a cache that had no such file; see `is_legacy`
+    legacy          true if the cache extends a cache from an older version, which wrote no such file; see `is_legacy`
     skipped_files   file name → reason
     dataset_files   `data=hub`: split → `name` of each file; for a local folder also `bytes` and `sha256`
     overlap         the fields of `split_overlap.Overlap`
@@ -38,8 +38,9 @@ def read_provenance(cache_dir: Path) -> dict[str, Any]:
 
 
 def is_legacy(cache_dir: Path) -> bool:
-    """Check whether a cache was prepared without split names and inline separators.
+    """Check whether a cache was first prepared by an older version.
 
-    Such a cache is verified and extended under the same rules, so that its runs can resume.
+    Older versions did not assign files to splits by name, and matched `data.separator` only against whole lines. Such a
+    cache is verified and extended under those old rules, so that its runs can resume.
     """
     return bool(read_provenance(cache_dir).get("legacy"))

@@ -15,12 +15,14 @@ _CHUNK_BYTES = 1 << 18
 
 @dataclass(frozen=True)
 class Overlap:
-    """Counts of non-empty documents.
+    """The overlap between the training and validation splits. Empty documents are not counted.
 
     Attributes:
-        train, validation: Documents per split.
-        duplicates: Validation documents that are also training documents.
-        share: Their share of the validation tokens. Counting tokens keeps repeated headings from dominating.
+        train: Number of training documents.
+        validation: Number of validation documents.
+        duplicates: Number of validation documents that are also training documents.
+        share: Fraction of the validation tokens that are in these duplicates. Counting tokens rather than documents
+            keeps short repeated headings from dominating.
     """
 
     train: int
@@ -38,13 +40,18 @@ class Overlap:
 
 def measure_overlap(train: Iterable[Path], validation: Iterable[Path], separator: int | None) -> Overlap:
     """Compare the shards of two splits in one pass; memory grows only with the number of validation documents."""
-    unseen = Counter(_hash_documents(validation, separator))
-    num_validation, num_tokens = unseen.total(), sum(length * count for (length, _), count in unseen.items())
+    unmatched_documents = Counter(_hash_documents(validation, separator))
+    num_validation, num_tokens = (
+        unmatched_documents.total(),
+        sum(length * count for (length, _), count in unmatched_documents.items()),
+    )
     num_train = duplicate_tokens = 0
     for length, digest in _hash_documents(train, separator):
         num_train += 1
-        duplicate_tokens += length * unseen.pop((length, digest), 0)
-    return Overlap(num_train, num_validation, num_validation - unseen.total(), duplicate_tokens / max(num_tokens, 1))
+        duplicate_tokens += length * unmatched_documents.pop((length, digest), 0)
+    return Overlap(
+        num_train, num_validation, num_validation - unmatched_documents.total(), duplicate_tokens / max(num_tokens, 1)
+    )
 
 
 def _hash_documents(shards: Iterable[Path], separator: int | None) -> Iterator[tuple[int, bytes]]:

@@ -1,4 +1,4 @@
-"""Read the token files of llm.c, modded-nanogpt and nanoGPT, and published fixed sets.
+"""Read the token files of llm.c, modded-nanogpt and nanoGPT, and the fixed training sets of nanogpt-fullbatch.
 
 train.bin, val.bin (nanoGPT)
     little-endian uint16 tokens without a header
@@ -7,7 +7,7 @@ NAME_train_000001.bin …, NAME_val_000000.bin (llm.c)
     tokens, little-endian uint16. Every document starts with a begin token, and a document can continue in the next
     file.
 train_tokens.npy
-    rows that are already packed; see `fixed_set_files`
+    rows of T + 1 tokens, to which sequence packing was already applied; see `fixed_set_files`
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _HEADER_INTS = 256
 _PIECE_TOKENS = 1 << 24
 _LLAMA3_MAGIC = 20240801
 _NANOGPT_NAMES = ("train.bin", "val.bin")
-_NAMES = {"train": "fineweb_train_*.bin", "validation": "fineweb_val_*.bin"}
+_FINEWEB_PATTERNS = {"train": "fineweb_train_*.bin", "validation": "fineweb_val_*.bin"}
 
 
 def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
@@ -52,15 +52,17 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
         header = np.fromfile(path, "<i4", count=_HEADER_INTS)
         magic = int(header[0]) if len(header) else None
         if magic == _LLAMA3_MAGIC:
-            raise DataError(f"{path}: contains uint32 Llama 3 tokens; expected uint16. Tokenize with GPT-2 instead.")
+            raise DataError(
+                f"{path}: the file contains uint32 Llama 3 tokens; expected uint16. Tokenize with GPT-2 instead."
+            )
         if magic is None or (magic == MAGIC and len(header) < _HEADER_INTS):
-            raise DataError(f"{path}: is truncated ({size} bytes). Download or write it again.")
+            raise DataError(f"{path}: the file is truncated ({size} bytes). Download or write it again.")
         if magic != MAGIC:
             if raw:
                 return _read_raw(path, header.tobytes())
             raise DataError(
-                f"{path}: begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens without a header, "
-                "set data.raw_tokens=true. Otherwise download the file again."
+                f"{path}: the file begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens "
+                "without a header, set data.raw_tokens=true. Otherwise download the file again."
             )
         if header[1] != VERSION:
             raise DataError(
@@ -69,23 +71,29 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
             )
         expected_size = header.nbytes + 2 * int(header[2])
         if size != expected_size:
-            raise DataError(f"{path}: has {size} bytes, but its header implies {expected_size}. Download it again.")
+            raise DataError(
+                f"{path}: the file has {size} bytes, but its header implies {expected_size}. Download it again."
+            )
         if size == header.nbytes:
             return np.empty(0, np.uint16)
         return np.asarray(np.memmap(path, "<u2", "r", offset=header.nbytes))
 
 
 def _read_raw(path: Path, head: bytes) -> Tokens:
-    """Map a headerless file, unless it evidently does not contain uint16 tokens."""
+    """Memory-map a file without a header. Raises DataError if it evidently does not contain uint16 tokens."""
     if head.startswith(b"version https://git-lfs"):
-        raise DataError(f"{path}: is a Git LFS pointer. Run `git lfs pull`.")
+        raise DataError(f"{path}: the file is a Git LFS pointer. Run `git lfs pull`.")
     if path.stat().st_size % 2 or head.startswith((b"\x93NUMPY", b"PK\x03\x04", b"\x1f\x8b\x08")):
-        raise DataError(f"{path}: is truncated or not raw uint16. Write it with tokens.astype('uint16').tofile(path).")
+        raise DataError(
+            f"{path}: the file is truncated or not raw uint16. Write it with tokens.astype('uint16').tofile(path)."
+        )
     tokens = np.asarray(np.memmap(path, "<u2", "r"))
     # In wider integers, the upper 16 bits of any realistic token id are nearly zero.
     low, high = tokens[: 1 << 16 : 2], tokens[1 : 1 << 16 : 2]
     if len(high) >= 64 and (high.max() == 0 or (high.max() < 4 and low.max() > 255)):
-        raise DataError(f"{path}: appears to contain 32- or 64-bit tokens. Convert them with astype('uint16').")
+        raise DataError(
+            f"{path}: the file appears to contain 32- or 64-bit tokens. Convert them with astype('uint16')."
+        )
     return tokens
 
 
@@ -102,11 +110,11 @@ class TokenFiles:
     Attributes:
         opened_files: Split → the files opened so far, with their hashes.
         selection: The files of each split, and the skipped files.
-        packing: Tokens `opened_files` and `kept` by sequence packing so far.
+        packing: Number of tokens that sequence packing has read (key "read") and kept (key "kept") so far.
 
     Args:
         vocab_size: V; all token ids must be smaller.
-        context_length: T, targets per packed row.
+        context_length: T. With sequence packing, each row has T + 1 tokens.
     Raises:
         DataError: A split has no files.
     """
@@ -115,13 +123,17 @@ class TokenFiles:
         if data.files is None:
             raise DataError("data.files=null: expected the folder of the .bin token files. Set data.files=FOLDER.")
         self._data, self._vocab_size, self._row_tokens = data, vocab_size, context_length + 1
-        self.selection = _select(data.files, data.validation_files)
+        self.selection = _select_files(data.files, data.validation_files)
         self._paths = {"train": self.selection.train, "validation": self.selection.validation}
         self.packing = {"read": 0, "kept": 0}
         self.opened_files: dict[str, list[SourceFile]] = {"train": [], "validation": []}
 
     def check_metadata(self, warn: Callable[[str], None]) -> None:
-        """Compare the model's vocabulary with nanoGPT's `meta.pkl`, if there is one. Padding it is allowed."""
+        """Compare the model's vocabulary size with nanoGPT's `meta.pkl`, if that file exists.
+
+        A smaller model vocabulary raises DataError. A larger one may be intentional padding, so it only causes a
+        warning.
+        """
         path = self.selection.train[0].with_name(META)
         if not path.is_file():
             return
@@ -147,7 +159,7 @@ class TokenFiles:
             tokens = self._read(path, "train")
             if not (tokens == begin).any():
                 raise DataError(
-                    f"{path}: has no token {begin}, but data.document_begin={begin}. Set it to the token that "
+                    f"{path}: the file has no token {begin}, but data.document_begin={begin}. Set it to the token that "
                     "precedes every document, or use data=tokens to read a stream without documents."
                 )
             rows = pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
@@ -159,7 +171,9 @@ class TokenFiles:
         """Yield all tokens of a split, one array per file."""
         for path in self._paths[split]:
             if path.name == TOKENS:
-                raise DataError(f"{path}: contains packed rows, not a token stream. Remove data.longest_document=null.")
+                raise DataError(
+                    f"{path}: the file contains packed rows, not a token stream. Remove data.longest_document=null."
+                )
             yield self._read(path, split)
 
     def _read(self, path: Path, split: str) -> Tokens:
@@ -175,33 +189,37 @@ class TokenFiles:
                 raise DataError(f"{path}: cannot be read as an array ({error}). Download it again.") from None
         if rows.dtype != np.uint16 or rows.ndim != 2:
             raise DataError(
-                f"{path}: contains {rows.dtype} {list(rows.shape)}; expected uint16 [M, T + 1]. Download it again."
+                f"{path}: the file contains {rows.dtype} {list(rows.shape)}; expected uint16 [M, T + 1]. "
+                "Download it again."
             )
         if rows.shape[1] != self._row_tokens:
             raise DataError(
-                f"{path}: has rows of {rows.shape[1] - 1} targets, but model.context_length={self._row_tokens - 1}. "
-                f"Set model.context_length={rows.shape[1] - 1}."
+                f"{path}: the file has rows of {rows.shape[1] - 1} targets, but "
+                f"model.context_length={self._row_tokens - 1}. Set model.context_length={rows.shape[1] - 1}."
             )
         self._check_and_record(path, rows, "train")
-        step = max(1, _PIECE_TOKENS // self._row_tokens)
-        for first in range(0, len(rows), step):
-            yield rows[first : first + step]
+        rows_per_chunk = max(1, _PIECE_TOKENS // self._row_tokens)
+        for first in range(0, len(rows), rows_per_chunk):
+            yield rows[first : first + rows_per_chunk]
 
     def _check_and_record(self, path: Path, tokens: Tokens, split: str) -> None:
-        largest = int(tokens.max(initial=0))
-        if largest >= self._vocab_size:
+        max_id = int(tokens.max(initial=0))
+        if max_id >= self._vocab_size:
             raise DataError(
-                f"{path}: contains token {largest}, but model.vocab_size={self._vocab_size}. Set model.vocab_size to "
-                "at least the tokenizer's vocabulary size (50304 for GPT-2)."
+                f"{path}: the file contains token {max_id}, but model.vocab_size={self._vocab_size}. "
+                "Set model.vocab_size to at least the tokenizer's vocabulary size (50304 for GPT-2)."
             )
         with translate_read_errors(path), path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
         self.opened_files[split].append(SourceFile(path.name, path.stat().st_size, digest))
 
 
-def _select(location: str, validation_location: str | None) -> FileSelection[Path]:
-    """Assign token files to splits. Fixed sets and the published FineWeb names take precedence over other files."""
-    folder, files = Path(location).expanduser(), _find(location)
+def _select_files(location: str, validation_location: str | None) -> FileSelection[Path]:
+    """Assign token files to splits.
+
+    If the folder has a `train_tokens.npy` or `fineweb_train_*.bin` files, only those are used for training.
+    """
+    folder, files = Path(location).expanduser(), _find_token_files(location)
     if not files and not (folder / TOKENS).exists():
         raise DataError(f"data.files={location}: no token files found. Set data.files=FOLDER, a file or a glob.")
     if validation_location is not None:
@@ -214,28 +232,32 @@ def _select(location: str, validation_location: str | None) -> FileSelection[Pat
             "Set data.validation_files=FOLDER, a file or a glob."
         )
     selection = select_by_name(relative_names(files), explicit=not folder.is_dir())
-    if preferred := [*folder.glob(TOKENS)] or sorted(folder.glob(_NAMES["train"])):
+    if preferred := [*folder.glob(TOKENS)] or sorted(folder.glob(_FINEWEB_PATTERNS["train"])):
         selection = FileSelection(train=preferred)
     held_out = {path.resolve() for path in validation}
     selection.train = [path for path in selection.train if path.resolve() not in held_out]
     if not selection.train:
-        raise DataError(f"data.files={location}: contains only validation or test files. Add training files.")
+        raise DataError(f"data.files={location} contains only validation or test files. Add training files.")
     selection.replace_validation(validation)
     selection.skip_others(files, "in no split")
     return selection
 
 
 def _find_validation(location: str, *, explicit: bool = False) -> list[Path]:
-    """Find files named as validation data; in an explicit location, other names count too."""
-    folder, names = Path(location).expanduser(), relative_names(_find(location))
+    """Find the files that are named as validation data.
+
+    If the user gave the location as `data.validation_files` (`explicit`), a file or glob is accepted under any name,
+    and a folder without such files falls back to its files without a split keyword.
+    """
+    folder, names = Path(location).expanduser(), relative_names(_find_token_files(location))
     if explicit and not folder.is_dir():
         return list(names)
     named = [path for path, name in names.items() if infer_split(name) == "validation"]
     unnamed = [path for path, name in names.items() if explicit and infer_split(name) is None]
-    return sorted(folder.glob(_NAMES["validation"])) or named or unnamed
+    return sorted(folder.glob(_FINEWEB_PATTERNS["validation"])) or named or unnamed
 
 
-def _find(location: str) -> list[Path]:
+def _find_token_files(location: str) -> list[Path]:
     """List a file, the matches of a glob, or the .bin files in a folder and its split subfolders."""
     folder = Path(location).expanduser()
     if not folder.is_dir():
@@ -246,15 +268,15 @@ def _find(location: str) -> list[Path]:
 
 
 META = "meta.pkl"
-_BOOKKEEPING = {"MEMOIZE", "PUT", "BINPUT", "LONG_BINPUT", "FRAME"}
+_IGNORED_OPCODES = {"MEMOIZE", "PUT", "BINPUT", "LONG_BINPUT", "FRAME"}
 
 
 def read_vocab_size(path: Path) -> int:
-    """Return the integer that follows the key `vocab_size` in the pickle's opcodes."""
+    """Read `vocab_size` from nanoGPT's `meta.pkl` by scanning its opcodes, because unpickling could execute code."""
     problem = "no integer vocab_size"
     try:
         values = (
-            value for opcode, value, _ in pickletools.genops(path.read_bytes()) if opcode.name not in _BOOKKEEPING
+            value for opcode, value, _ in pickletools.genops(path.read_bytes()) if opcode.name not in _IGNORED_OPCODES
         )
         for key, value in itertools.pairwise(values):
             if key == "vocab_size" and isinstance(value, int):

@@ -1,4 +1,7 @@
-"""Show training progress: a bar on a terminal, plain lines otherwise. Output errors never stop a run."""
+"""Show training progress: a bar on a terminal, plain lines otherwise. Output errors never stop a run.
+
+Progress is counted in updates (optimizer steps) and targets (predicted tokens).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from llama_c4.training_plan import TrainingPlan
 logger = get_logger(__name__)
 
 _WARNING = re.compile(r"(\[.*\] )?warning: ")
-"""Matches a warning message, after the label that it has in a pack of runs."""
+"""Matches a warning message, with an optional `[run label]` prefix."""
 
 
 def build_display(
@@ -47,15 +50,15 @@ def build_display(
         return None
     if not logger.isEnabledFor(logging.INFO):
         return WarningSink(GuardedStream(sys.stderr or stream))
-    guarded = GuardedStream(stream)
-    is_interactive = guarded.isatty() and not Console(file=guarded.as_file()).is_dumb_terminal
+    guarded_stream = GuardedStream(stream)
+    is_interactive = guarded_stream.isatty() and not Console(file=guarded_stream.as_file()).is_dumb_terminal
     if mode == "bar" or (mode == "auto" and is_interactive):
-        return BarSink(guarded, plan=plan, final_targets=final_targets)
-    return PlainSink(guarded, plan=plan, final_targets=final_targets)
+        return BarSink(guarded_stream, plan=plan, final_targets=final_targets)
+    return PlainSink(guarded_stream, plan=plan, final_targets=final_targets)
 
 
 def open_log(path: Path, *, plan: TrainingPlan, final_targets: int = 0) -> PlainSink:
-    """Open run.log for appending timestamped lines, at any log level. A full disk only stops the logging."""
+    """Open run.log for appending timestamped lines, at any log level. If the disk is full, the run continues."""
     stream = GuardedStream(path.open("a", encoding="utf-8"))
     return PlainSink(stream, plan=plan, final_targets=final_targets, timestamp=_format_timestamp)
 
@@ -130,7 +133,7 @@ class WarningSink:
             self._stream.flush()
 
     def advance(self, update: int, targets: int) -> None:
-        """Ignore the position."""
+        """Ignore the progress."""
 
     def phase(self, name: str) -> None:
         """Ignore the phase."""
@@ -162,8 +165,8 @@ class PlainSink:
 
     def write(self, record: Record) -> None:
         self._time_left.add(record)
-        time_left = self._time_left.seconds_left(record["targets"]) if record["kind"] == "train" else None
-        self.message(format_record(record, plan=self._plan, seconds_left=time_left))
+        remaining = self._time_left.seconds_left(record["targets"]) if record["kind"] == "train" else None
+        self.message(format_record(record, plan=self._plan, seconds_left=remaining))
 
     def message(self, text: str) -> None:
         prefix = f"{self._timestamp()}  " if self._timestamp else ""
@@ -171,14 +174,14 @@ class PlainSink:
         self._stream.flush()
 
     def advance(self, update: int, targets: int) -> None:
-        """Ignore the position: lines are printed only for records."""
+        """Ignore the progress: lines are printed only for records."""
 
     def phase(self, name: str) -> None:
         """Announce the final evaluation, the only long phase that produces no lines."""
         if name == FINAL and self._time_left.begin_final():
-            time_left = format_duration(self._time_left.seconds_left(self._plan.total_targets))
+            remaining = format_duration(self._time_left.seconds_left(self._plan.total_targets))
             self.message(
-                f"evaluating the full validation split, {format_compact(self._final_targets)} targets  {time_left} left"
+                f"evaluating the full validation split, {format_compact(self._final_targets)} targets  {remaining} left"
             )
 
     def close(self, exit_code: int) -> None:

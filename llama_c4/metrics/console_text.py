@@ -1,4 +1,7 @@
-"""Format records as console lines, and estimate the remaining time."""
+"""Format metric records as console lines, and estimate the remaining time.
+
+An update is an optimizer step, and a target is a predicted token.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,12 @@ def format_number(value: float | None, format_spec: str) -> str:
 class TimeLeft:
     """Estimates the remaining time of a run.
 
-    Training is extrapolated from the wall-clock throughput since the first record, which includes evaluation and
-    checkpointing. The final evaluation is extrapolated from the latest validation's time per target.
+    The training time is extrapolated from the wall-clock throughput since the first record; that throughput includes
+    evaluation and checkpointing. The time of the final evaluation is extrapolated from the latest validation's time per
+    target.
 
     Args:
-        total_targets: The training budget.
+        total_targets: The number of targets to train on.
         final_targets: Targets in the final evaluation; 0 if there is none.
         clock: A monotonic clock, in seconds.
     """
@@ -108,21 +112,24 @@ def _format_validation(record: Mapping[str, Any]) -> str:
 
 
 def _format_consensus(record: Mapping[str, Any]) -> str:
-    """Format the consensus distance, naming only the tensor with the largest distance."""
+    """Format the workers' consensus distance (distance from their mean), and name the tensor where it is largest."""
     prefix = "consensus_distance/"
-    largest = max((key for key in record if key.startswith(prefix)), key=lambda key: record[key])
+    largest_key = max((key for key in record if key.startswith(prefix)), key=lambda key: record[key])
     return (
         f"consensus after update {record['update']}, epoch {record['epoch']}: distance "
-        f"{record['consensus_distance']:.4g}, largest in {largest.removeprefix(prefix)}: {record[largest]:.4g}"
+        f"{record['consensus_distance']:.4g}, largest in {largest_key.removeprefix(prefix)}: {record[largest_key]:.4g}"
     )
 
 
 def _format_agreement(record: Mapping[str, Any]) -> str:
-    trained, evaluated, full = (record[f"{name}_loss"] for name in ("training", "evaluation", "full_precision"))
+    """Format the losses of the training, evaluation and full-precision forward passes, which should agree."""
+    training_loss, evaluation_loss, full_precision_loss = (
+        record[f"{name}_loss"] for name in ("training", "evaluation", "full_precision")
+    )
     return (
         f"forward check after update {record['update']}, epoch {record['epoch']}: loss "
-        f"{format_number(trained, '.4f')} in training, {format_number(evaluated, '.4f')} in evaluation, "
-        f"{format_number(full, '.4f')} in full precision"
+        f"{format_number(training_loss, '.4f')} in training, {format_number(evaluation_loss, '.4f')} in evaluation, "
+        f"{format_number(full_precision_loss, '.4f')} in full precision"
     )
 
 

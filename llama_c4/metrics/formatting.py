@@ -48,12 +48,12 @@ def format_age(value: float | None) -> str:
     """Format elapsed seconds in the largest unit that fits, as in `3 h`."""
     if value is None:
         return MISSING
-    since = timedelta(seconds=max(value, 0.0))
-    if since < timedelta(minutes=1):
-        return f"{since.seconds} s"
-    if since < timedelta(hours=1):
-        return f"{since.seconds // 60} min"
-    return f"{since.seconds // 3_600} h" if since < timedelta(days=1) else f"{since.days} d"
+    age = timedelta(seconds=max(value, 0.0))
+    if age < timedelta(minutes=1):
+        return f"{age.seconds} s"
+    if age < timedelta(hours=1):
+        return f"{age.seconds // 60} min"
+    return f"{age.seconds // 3_600} h" if age < timedelta(days=1) else f"{age.days} d"
 
 
 def format_memory(value: float | None) -> str:
@@ -67,7 +67,7 @@ def format_percent(part: float | None, total: float | None) -> str:
 
 
 def escape_control_characters(text: str) -> str:
-    r"""Escape control characters (\x1b), so that a name cannot control the terminal or break a table row."""
+    r"""Escape control characters such as \x1b, so that text cannot control the terminal or break a table row."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 

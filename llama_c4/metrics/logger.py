@@ -1,4 +1,8 @@
-"""Aggregate updates into metric records and dispatch them to the sinks and displays."""
+"""Aggregate updates (optimizer steps) into metric records and dispatch them to the sinks and displays.
+
+The journal is the run's `metrics.jsonl`. A target is a predicted token. An attempt is one execution of a run; each
+resume starts a new attempt.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +21,18 @@ from llama_c4.training_plan import Progress, Update
 class RunLogger:
     """Builds training records and sends every record to the journal, the sinks and the displays.
 
-    A training record is written every `log_every` updates and after the last update, and covers the updates since the
-    previous record. Time inside `phase` counts as elapsed time but not as training time.
+    A training record is written every `log_every` updates and after the last update. It covers the logging window,
+    which is the updates since the previous record. Time inside `phase` counts as elapsed time but not as training time.
 
     Args:
         journal: The run's `metrics.jsonl`.
-        displays: Receive records, messages, phase changes and the position after each update.
+        displays: Receive records, messages, phase changes and the progress after each update.
         log_every: Updates per training record.
         clock: Started with the process, so that startup counts as elapsed time.
         memory: Tracks the peak memory of training.
         synchronize: Waits for the device. Called at phase boundaries, so that queued work is timed in the right phase.
-        on_best: Called with each new best subset validation (as strict JSON values), and once in `begin` with the
-            restored best, which may be None.
+        on_best: Called with the record (as strict JSON values) whenever the loss on the validation subset reaches a new
+            minimum. `begin` also calls it once with the restored best record, or with None.
     """
 
     def __init__(
@@ -56,15 +60,15 @@ class RunLogger:
         self._on_best = on_best
         self._best = BestTracker()
         self._window = Window()
-        self._last_training = 0.0
-        self._last_elapsed = 0.0
+        self._last_training_seconds = 0.0
+        self._last_elapsed_seconds = 0.0
         self._rows = 0
         self._phases: list[str] = []
         self._has_begun = False
 
     @property
     def best(self) -> dict[str, Any] | None:
-        """The best subset validation so far, as strict JSON values."""
+        """The record with the lowest loss on the validation subset so far, as strict JSON values."""
         return None if self._best.record is None else to_strict(self._best.record)
 
     @property
@@ -95,7 +99,7 @@ class RunLogger:
             display.advance(update, targets)
 
     def backfill(self) -> None:
-        """Bring the sinks up to date; call after all record files have been truncated to the checkpoint."""
+        """Send earlier records to the external sinks. Call after all record files are truncated to the checkpoint."""
         for sink in self._external_sinks:
             sink.backfill()
 
@@ -128,8 +132,10 @@ class RunLogger:
             "grad_norm": window.grad_norm,
             "clipped_updates": window.clipped,
             "window_updates": self._window.updates,
-            "targets_per_second": _compute_throughput(self._window.targets, training - self._last_training),
-            "elapsed_targets_per_second": _compute_throughput(self._window.targets, elapsed - self._last_elapsed),
+            "targets_per_second": _compute_throughput(self._window.targets, training - self._last_training_seconds),
+            "elapsed_targets_per_second": _compute_throughput(
+                self._window.targets, elapsed - self._last_elapsed_seconds
+            ),
             "training_seconds": training,
             "elapsed_seconds": elapsed,
             "peak_memory_bytes": self._memory.peak_bytes,
@@ -137,11 +143,11 @@ class RunLogger:
             **worker_fields("loss", enumerate(window.worker_losses)),
             **worker_fields("grad_norm", enumerate(window.worker_grad_norms)),
         }
-        self._last_training, self._last_elapsed = training, elapsed
+        self._last_training_seconds, self._last_elapsed_seconds = training, elapsed
         return record
 
     def log_record(self, record: Record) -> None:
-        """Log a record of any kind, and track the best subset validation."""
+        """Log a record of any kind, and track the lowest loss on the validation subset."""
         if not self._has_begun:
             raise RuntimeError("log_record() called before begin(): the journal has not been truncated yet")
         check_record(record)
@@ -152,7 +158,7 @@ class RunLogger:
             self._on_best(self.best)
 
     def log_external(self, record: Record) -> None:
-        """Send a record only to the external sinks, because it is stored in a separate file."""
+        """Send a record only to W&B and TensorBoard. Use it for records that are stored outside the journal."""
         for sink in self._sinks[1:]:
             sink.write(record)
 
@@ -163,7 +169,7 @@ class RunLogger:
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Exclude a block from training time and peak memory. A nested phase changes only the display.
+        """Exclude the enclosed code from training time and peak memory. A nested phase changes only the display.
 
         Args:
             name: startup, evaluation, saving or `FINAL`.
@@ -205,8 +211,8 @@ class RunLogger:
             "rows": self._rows,
             "window": self._window.state_dict(),
             "clock": self._clock.state_dict(),
-            "last_training_seconds": self._last_training,
-            "last_elapsed_seconds": self._last_elapsed,
+            "last_training_seconds": self._last_training_seconds,
+            "last_elapsed_seconds": self._last_elapsed_seconds,
             "best": self._best.state_dict(),
         }
 
@@ -215,8 +221,8 @@ class RunLogger:
         self._rows = state["rows"]
         self._window.load_state_dict(state["window"])
         self._clock.load_state_dict(state["clock"])
-        self._last_training = state["last_training_seconds"]
-        self._last_elapsed = state["last_elapsed_seconds"]
+        self._last_training_seconds = state["last_training_seconds"]
+        self._last_elapsed_seconds = state["last_elapsed_seconds"]
         self._best.load_state_dict(state["best"])
 
 

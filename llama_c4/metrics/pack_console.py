@@ -1,4 +1,7 @@
-"""Share one console display among the runs (lanes) of a pack, merging their records and labelling their messages."""
+"""Share one console display among the runs of a packed sweep, which train together in one process.
+
+Each of these runs is called a lane. The lanes' records are merged, and their messages are labelled.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,8 @@ from llama_c4.metrics.sinks import Display
 class PackDisplay:
     """Gives each lane a display and shows their merged records.
 
-    A record is shown once all open lanes have written it, with the mean of their finite losses, the perplexity of that
-    mean
-    and the largest gradient norm. Other fields come from the first lane.
+    A record is shown once all open lanes have written it. The merged record has the mean of the lanes' finite losses,
+    the perplexity of that mean, and the largest gradient norm. Other fields come from the first lane.
     """
 
     def __init__(self, display: Display, labels: Sequence[str]) -> None:
@@ -29,7 +31,7 @@ class PackDisplay:
         return self._open_lanes[label]
 
     def write(self, label: str, record: Record) -> None:
-        """Add a lane's record, and show the merged record once it is complete."""
+        """Add a lane's record, and show the merged record once every open lane has written it."""
         key = (record["kind"], record.get("scope"), record.get("update"))
         self._pending_records.setdefault(key, {})[label] = record
         self._show_complete()
@@ -39,7 +41,7 @@ class PackDisplay:
         self._display.message(f"[{label}] {text}")
 
     def advance(self, label: str, update: int, targets: int) -> None:
-        """Forward the position of the first open lane. All lanes advance together."""
+        """Forward the progress of the first open lane only, because all lanes advance together."""
         if self._is_first(label):
             self._display.advance(update, targets)
 

@@ -16,7 +16,7 @@ from llama_c4.config.yaml_io import read_tree
 from llama_c4.metrics.records import Record, from_line
 
 _MAX_ERRORS_PER_FILE = 5
-# Fields that tables and figures compute with, in any file.
+# Fields that must be numeric in every file, because tables and figures do arithmetic on them.
 _NUMERIC_FIELDS = {
     *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
     *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
@@ -45,7 +45,7 @@ def read_json(path: Path, errors: list[str]) -> Record:
 
 
 def read_lines(path: Path, errors: list[str]) -> tuple[Record, ...]:
-    """Read the records of a JSONL file, ignoring a last line without a newline, which is still being written."""
+    """Read the records of a JSONL file. A last line without a newline may still be incomplete, so it is ignored."""
     lines = path.read_bytes().split(b"\n") if path.exists() else [b""]
     records, line_errors = [], []
     for number, line in enumerate(lines[:-1], start=1):
@@ -64,9 +64,9 @@ def _parse_record(text: bytes) -> Record:
     try:
         record = from_line(text)
     except UnicodeDecodeError as error:
-        raise ValueError(f"is not UTF-8 text (byte {error.start})") from error
+        raise ValueError(f"not UTF-8 text (byte {error.start})") from error
     except json.JSONDecodeError as error:
-        raise ValueError(f"is not JSON ({error.msg} at column {error.colno})") from error
+        raise ValueError(f"not JSON ({error.msg} at column {error.colno})") from error
     for key, value in record.items():
         if key in _NUMERIC_FIELDS and not isinstance(value, (int, float, type(None))):
             raise ValueError(f"{key} is {value!r}, not a number")

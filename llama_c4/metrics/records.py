@@ -1,7 +1,7 @@
-"""Metric records, which are flat dicts of scalars with a `kind`: their required fields and strict JSON encoding.
+"""Define the required fields and the strict JSON encoding of metric records (flat dicts of scalars with a `kind`).
 
-`docs/runs.md` gives the meaning and unit of each field. JSON cannot represent non-finite numbers, so they are written
-as null, with a sibling "<field>_nonfinite" whose value is "nan", "inf" or "-inf".
+`docs/runs.md` gives the meaning and unit of each field. Strict JSON cannot represent non-finite numbers, so they are
+written as null, with a sibling "<field>_nonfinite" whose value is "nan", "inf" or "-inf".
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def perplexity(loss: float) -> float:
 
 
 def worker_fields(name: str, values: Iterable[tuple[int, float]]) -> dict[str, float]:
-    """Build one field per worker: `worker_003_loss` is the loss of worker 3."""
+    """Build one field per simulated decentralized worker: `worker_003_loss` is the loss of worker 3."""
     return {f"worker_{worker:03d}_{name}": value for worker, value in values}
 
 
@@ -119,6 +119,6 @@ def _reject_constant(constant: str) -> float:
     raise ValueError(f"contains a bare {constant}, which is not JSON")
 
 
-# A study has hundreds of thousands of lines, so the decoder is reused.
+# Reading a sweep parses hundreds of thousands of lines, so the decoder is reused.
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant)
 _NONFINITE = NONFINITE_SUFFIX.encode()

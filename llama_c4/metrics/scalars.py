@@ -1,4 +1,4 @@
-"""The scalar metrics that W&B and TensorBoard receive, and a run's history of records."""
+"""Select the scalar metrics that W&B and TensorBoard receive, and read a run's logged records."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.metrics.records import Record, from_line
 
 LAYER_GRADIENT_NORMS = "norm/grad/"
-"""The only per-layer statistic that loggers receive; there are hundreds of others."""
+"""Prefix of the only per-layer statistic that W&B and TensorBoard receive. The others would add hundreds of charts."""
 
 
 def select_scalars(record: Record) -> dict[str, float]:
@@ -23,7 +23,7 @@ def select_scalars(record: Record) -> dict[str, float]:
 
 
 def read_history(run_dir: Path) -> list[Record]:
-    """Read a run's records, including its dynamics, in the order in which they were logged.
+    """Read a run's records, including dynamics measurements, in the order in which they were logged.
 
     Raises:
         CheckpointError: metrics.jsonl is missing, or a line is corrupt.
@@ -31,7 +31,7 @@ def read_history(run_dir: Path) -> list[Record]:
     records = _read_records(run_dir / "metrics.jsonl")
     if not (dynamics := run_dir / "dynamics" / "scalars.jsonl").exists():
         return records
-    # Within an update: training, dynamics, then evaluation.
+    # Records of the same optimizer step are ordered: training, dynamics, then evaluation.
     return sorted(
         [*records, *_read_records(dynamics)],
         key=lambda record: (record.get("update", 0), record["kind"] != "train", record["kind"] != "dynamics"),

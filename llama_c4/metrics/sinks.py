@@ -1,4 +1,7 @@
-"""The sink and display interfaces, and `metrics.jsonl`, which is the source of truth for all other sinks."""
+"""Define the sink and display interfaces, and write `metrics.jsonl`, the source of truth for all other sinks.
+
+Progress is counted in updates (optimizer steps) and targets (predicted tokens).
+"""
 
 from __future__ import annotations
 
@@ -30,10 +33,10 @@ class Sink(Protocol):
 
 
 class ExternalSink(Sink, Protocol):
-    """A copy of the records in another tool: W&B or TensorBoard."""
+    """A sink that copies the records to another tool: W&B or TensorBoard."""
 
     def backfill(self) -> None:
-        """Copy the earlier attempts' records if they are missing; called once, before the first `write`."""
+        """Copy any missing records from before the run was resumed. Called once, before the first `write`."""
 
 
 class Display(Sink, Protocol):
@@ -52,9 +55,8 @@ class Display(Sink, Protocol):
 class JsonlSink:
     """Writes `metrics.jsonl`: one strict JSON record per line, unbuffered.
 
-    Opening the file removes a partial last line left by a killed process. `rewind` removes the rows after the
-    checkpoint
-    being resumed, which are then recomputed.
+    Opening the file removes a partial last line left by a killed process. On resume, `rewind` removes the rows that
+    were written after the checkpoint; training then recomputes them.
 
     Attributes:
         rows: Number of rows in the file.
@@ -105,7 +107,7 @@ class JsonlSink:
         """
         if rows > self.rows:
             raise CheckpointError(
-                f"{self.path}: has {self.rows} records, but the checkpoint was saved after {rows}. "
+                f"{self.path} has {self.rows} records, but the checkpoint was saved after {rows}. "
                 "Restore the file, or start again with another run.name."
             )
         self._truncate(rows)
@@ -137,7 +139,7 @@ class JsonlSink:
             raise TrainingError(f"{self.path}: cannot be written ({error.strerror})") from error
         if not is_same_file:
             raise TrainingError(
-                f"{self.path}: was removed or replaced while the run was writing it. Restore it and run the same "
+                f"{self.path} was removed or replaced while the run was writing it. Restore it and run the same "
                 "command to resume from the latest checkpoint, or start again with another run.name."
             )
 
@@ -149,7 +151,7 @@ class JsonlSink:
 
 
 class StatusDisplay:
-    """A display that reports the run's state and position to `status.json`.
+    """A display that reports the run's state and progress to `status.json`.
 
     Args:
         write_status: Called with the state, updates and targets after every update. It must throttle its own writes.

@@ -1,7 +1,8 @@
-"""TensorBoard event files. The only importer of tensorboard.
+"""Write TensorBoard event files. No other module imports tensorboard.
 
-Every attempt replaces the event file, starting with the records that its checkpoint covers. No reader then sees a step
-twice, even if it ignores TensorBoard's purge markers, and a logger enabled on resume has the full history.
+Whenever a run starts or resumes, it replaces the event file and rewrites the records up to its checkpoint. Readers
+therefore never see a step twice, even if they ignore TensorBoard's purge markers. If TensorBoard logging is first
+enabled on resume, the file still has the full history.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ FILE_SUFFIX = ".llama_c4"
 
 
 class TensorBoardSink:
-    """Write records to RUN/tensorboard, with the update as the step. A write error is reported once, never raised."""
+    """Writes records to RUN/tensorboard, indexed by optimizer step. A write error is reported once, never raised."""
 
     def __init__(self, run_dir: Path, *, message: Callable[[str], None]) -> None:
         self._run_dir = run_dir
@@ -42,7 +43,7 @@ class TensorBoardSink:
             self._writer = RecordWriter((self._folder / f"{FILE_PREFIX}{now:.6f}{FILE_SUFFIX}").open("wb"))
         except OSError as error:
             self._disable(error)
-        # Records have no timestamps; their elapsed time keeps TensorBoard's relative time axis meaningful.
+        # Records have no timestamps, so derive them from the elapsed time, for TensorBoard's relative time axis.
         start = now - max((record.get("elapsed_seconds", 0.0) for record in history), default=0.0)
         self._append(Event(wall_time=start, file_version="brain.Event:2"))
         # Makes a running TensorBoard discard what it has read from the previous file.
@@ -53,7 +54,7 @@ class TensorBoardSink:
             self._append_record(record, start + elapsed)
 
     def write(self, record: Record) -> None:
-        """Append a record; a record without an update gets the previous record's step."""
+        """Append a record. If it has no `update` field, it gets the previous record's step."""
         self._append_record(record, time.time())
 
     def close(self, exit_code: int) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 
 class TrainingClock:
-    """Measures elapsed time and training time, which excludes pauses. Both accumulate across attempts."""
+    """Measures elapsed time, and training time, which excludes pauses. Both keep accumulating after a resume."""
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
@@ -31,7 +31,7 @@ class TrainingClock:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Exclude a block from training time. Has no effect if the clock is already paused."""
+        """Exclude the enclosed code from training time. Has no effect if the clock is already paused."""
         was_running = self._paused_at is None
         self.pause()
         try:
@@ -42,15 +42,15 @@ class TrainingClock:
 
     @property
     def elapsed_seconds(self) -> float:
-        """Wall-clock time of this attempt, plus that of earlier attempts up to their last checkpoint."""
+        """Wall-clock time of this process, plus the time up to the checkpoint that it resumed from."""
         return self._previous_seconds + self._clock() - self._started
 
     @property
     def training_seconds(self) -> float:
         """Elapsed seconds without pauses."""
         now = self._clock()
-        in_pause = 0.0 if self._paused_at is None else now - self._paused_at
-        return self._previous_seconds + now - self._started - self._paused_seconds - in_pause
+        current_pause_seconds = 0.0 if self._paused_at is None else now - self._paused_at
+        return self._previous_seconds + now - self._started - self._paused_seconds - current_pause_seconds
 
     def state_dict(self) -> dict[str, Any]:
         """Return both times, for a checkpoint."""

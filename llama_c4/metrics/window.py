@@ -1,4 +1,8 @@
-"""Per-update measurements, and their sums over a logging window, which stay on the device until a record is due."""
+"""Accumulate the measurements of each update (optimizer step) over a logging window.
+
+The sums stay on the device until a record is due. In simulated decentralized training, each measurement has one value
+for each of the N workers.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class StepOutcome:
     """The measurements of one update. Tensors stay on the device."""
 
     loss: Tensor
-    """Mean loss per target, before the optimizer step; float64 [] or [N]."""
+    """Mean loss per target (predicted token), before the optimizer step; float64 [] or [N]."""
     grad_norm: Tensor
     """Norm of the whole update's mean gradient before clipping; float64 [] or [N]."""
     clipped: Tensor
@@ -28,7 +32,7 @@ class StepOutcome:
     details: Callable[[], Record] = dict
     """Computes additional fields of a training record. Must be called before the next update."""
     diverged: Mapping[int, str] = field(default_factory=dict)
-    """Worker → reason, for the workers that diverged in this update and are now frozen."""
+    """Maps each worker that diverged in this update, and is now frozen, to the reason."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +59,7 @@ class Window:
 
     Attributes:
         updates: Updates in the window.
-        targets: Their prediction targets.
+        targets: Number of targets in these updates.
     """
 
     def __init__(self) -> None:
@@ -67,7 +71,7 @@ class Window:
     def add(self, outcome: StepOutcome, *, targets: int) -> None:
         """Add an update, without host synchronization."""
         loss, clipped = outcome.loss.detach().double() * targets, outcome.clipped.sum()
-        # An empty window is on the host, and copying its zeros to the device would synchronize.
+        # The first update replaces the initial zeros, because copying them to the device would synchronize.
         self._loss_sum = self._loss_sum.to(loss.device) + loss if self.updates else loss
         self._clipped = self._clipped.to(loss.device) + clipped if self.updates else clipped
         self.updates += 1
@@ -81,14 +85,14 @@ class Window:
         """
         outcome.check()
         norms = outcome.grad_norm.detach().double()
-        numbers = torch.cat((self._loss_sum.view(-1), norms.view(-1), self._clipped.double().view(1))).tolist()
-        count = norms.numel()
-        losses, grad_norms = [value / self.targets for value in numbers[:count]], numbers[count:-1]
+        host_values = torch.cat((self._loss_sum.view(-1), norms.view(-1), self._clipped.double().view(1))).tolist()
+        num_workers = norms.numel()
+        losses, grad_norms = [value / self.targets for value in host_values[:num_workers]], host_values[num_workers:-1]
         has_worker_axis = norms.dim() == 1
         return Totals(
             loss=_average_finite(losses),
             grad_norm=max(filter(math.isfinite, grad_norms), default=grad_norms[0]),
-            clipped=int(numbers[-1]),
+            clipped=int(host_values[-1]),
             worker_losses=tuple(losses) if has_worker_axis else (),
             worker_grad_norms=tuple(grad_norms) if has_worker_axis else (),
         )

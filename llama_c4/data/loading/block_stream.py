@@ -1,4 +1,8 @@
-"""Stream the blocks of a cache in a seeded order, reading a span at a time and converting rows to int64 on demand."""
+"""Stream the blocks of a cache in a seeded order.
+
+A block is one sequence of T targets (predicted tokens). A span is a range of consecutive blocks that are shuffled
+together. The stream reads one span at a time as uint16, and converts blocks to int64 only when it assembles a batch.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +28,23 @@ _IDENTITY_LABELS = {
     "context_length": "model.context_length",
     "shuffle_group_size": "data.shuffle_group_size",
     "buffer_size_mib": "data.buffer_size_mib",
-    "total_blocks": "the budget in blocks, which determines the order of loader v1,",
+    "total_blocks": "the token budget in blocks (which determines the order of loader v1)",
     "seed": "runtime.data_seed or, if unset, runtime.seed",
     "pass_blocks": "the number of blocks per pass (data.passes), which grows with the cache,",
 }
 
-# Small enough that a cancelled read stops within milliseconds.
+# Tokens per read call; few enough that a cancelled prefetch stops within milliseconds.
 READ_TOKENS = 1 << 22
 
 
 @dataclass(frozen=True, eq=False)
 class _LoadedSpan:
-    """A span in memory: its blocks as windows over the buffer, uint16 [num_blocks, T + 1], and their order."""
+    """A span in memory.
+
+    Attributes:
+        blocks: Views into `buffer`, uint16 [num_blocks, T + 1].
+        rows: Indices into `blocks`, in shuffled order.
+    """
 
     span_index: int
     span: Span
@@ -48,8 +57,7 @@ class ShuffledStream:
     """A `BlockStream` with random access by position, optimized for sequential reads.
 
     One span is active at a time, and with `prefetch` a background thread reads the next span. At most two buffers
-    exist,
-    and they are reused alternately. Each read covers exactly the span's tokens, including the last block's final
+    exist, and they are reused alternately. Each read covers exactly the span's tokens, including the last block's final
     target.
 
     Attributes:
@@ -77,7 +85,7 @@ class ShuffledStream:
         identity: Identity,
     ) -> None:
         self._split, self._context_length, self._device = cache.train, context_length, device
-        self._distance = cache.train.block_stride(context_length)
+        self._stride = cache.train.block_stride(context_length)
         self._ancestors, self._identity = cache.ancestors, identity
         self._num_positions, self._prefetch = num_positions, prefetch
         self._set_order(order)
@@ -102,11 +110,13 @@ class ShuffledStream:
         if self._closed:
             raise ValueError("the block stream is closed")
         if first < 0 or count < 1 or first + count > self.capacity:
-            raise ValueError(f"blocks [{first}, {first + count}) are not in a stream of {self.capacity}")
+            raise ValueError(
+                f"blocks [{first}, {first + count}) are out of range: the stream has {self.capacity} blocks"
+            )
         try:
             return self._gather(first, count)
         except BaseException:
-            # An interrupted read leaves a half-filled buffer and maybe a thread; neither may outlive the failure.
+            # An interrupted read leaves a half-filled buffer and possibly a running thread, so release both.
             self.close()
             raise
 
@@ -138,15 +148,16 @@ class ShuffledStream:
         return {**self._identity, "cursor": cursor}
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError, with both values, unless this stream matches the saved stream.
+        """Raise CheckpointError if a setting differs from the saved state. The message shows both values.
 
-        If the cache was extended, a multi-pass run keeps its original number of blocks per pass.
+        If the cache was extended since the checkpoint, a multi-pass stream is shortened to the saved number of blocks
+        per pass.
         """
-        saved, version = state.get("version"), self._identity["version"]
-        if not self._is_compatible("version", saved, version):
+        saved_version, version = state.get("version"), self._identity["version"]
+        if not self._is_compatible("version", saved_version, version):
             raise CheckpointError(
-                f"data.loader: the checkpoint was written with loader v{saved}, but this run uses v{version}, which "
-                f"has a different order. Resume with loader=v{saved}, or start a new run."
+                f"data.loader: the checkpoint was written with loader v{saved_version}, but this run uses "
+                f"v{version}, which has a different order. Resume with loader=v{saved_version}, or start a new run."
             )
         if isinstance(self._order, PassOrder) and type(saved_pass_blocks := state.get("pass_blocks")) is int:
             self._restore_pass_length(saved_pass_blocks)
@@ -172,16 +183,16 @@ class ShuffledStream:
 
     def _restore_pass_length(self, pass_blocks: int) -> None:
         assert isinstance(self._order, PassOrder)
-        shorter = self._order.truncate(pass_blocks) if pass_blocks < self._order.pass_blocks else None
-        if shorter is None:
+        truncated_order = self._order.truncate(pass_blocks) if pass_blocks < self._order.pass_blocks else None
+        if truncated_order is None:
             return
-        if shorter.capacity < self._num_positions:
+        if truncated_order.capacity < self._num_positions:
             raise CheckpointError(
                 f"the run needs {self._num_positions} blocks, but each pass covers only the {pass_blocks} blocks that "
                 f"the cache had when the run started. Set data.passes={-(-self._num_positions // pass_blocks)}, or "
                 "start a new run."
             )
-        self._set_order(shorter)
+        self._set_order(truncated_order)
 
     def _is_compatible(self, key: str, saved: Any, current: int | str | None) -> bool:
         if key == "cache_identity" and saved in self._ancestors:
@@ -225,19 +236,19 @@ class ShuffledStream:
     def _acquire_buffer(self) -> np.ndarray:
         if self._free_buffers:
             return self._free_buffers.pop()
-        longest = max(self._order.span(span_index).num_blocks for span_index in range(self._order.num_spans))
-        return np.empty((longest - 1) * self._distance + self._context_length + 1, dtype=np.uint16)
+        max_span_blocks = max(self._order.span(span_index).num_blocks for span_index in range(self._order.num_spans))
+        return np.empty((max_span_blocks - 1) * self._stride + self._context_length + 1, dtype=np.uint16)
 
     def _read(self, span_index: int, buffer: np.ndarray, cancelled: threading.Event) -> _LoadedSpan:
         span = self._order.span(span_index)
-        tokens = buffer[: (span.num_blocks - 1) * self._distance + self._context_length + 1]
-        start = span.first_block * self._distance
+        tokens = buffer[: (span.num_blocks - 1) * self._stride + self._context_length + 1]
+        start = span.first_block * self._stride
         for offset in range(0, len(tokens), READ_TOKENS):
             if cancelled.is_set():
                 break
-            part = tokens[offset : offset + READ_TOKENS]
-            self._split.read(start + offset, len(part), out=part)
-        blocks = sliding_window_view(tokens, self._context_length + 1)[:: self._distance]  # [num_blocks, T + 1]
+            chunk = tokens[offset : offset + READ_TOKENS]
+            self._split.read(start + offset, len(chunk), out=chunk)
+        blocks = sliding_window_view(tokens, self._context_length + 1)[:: self._stride]  # [num_blocks, T + 1]
         return _LoadedSpan(span_index, span, buffer, blocks, self._order.rows(span))
 
 

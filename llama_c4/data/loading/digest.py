@@ -1,4 +1,4 @@
-"""A short hash of a run's training data. Runs with equal digests read the same blocks in the same order."""
+"""A short hash of a run's training data. Runs with equal digests read the same blocks (sequences) in the same order."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ def compute_stream_digest(
 ) -> str:
     """Hash the ordered block indices and the checksums of their shards into 16 hex digits of SHA-256.
 
-    Extending the cache after the last block does not change the digest.
+    Shards after the last block are not hashed, so appending shards to the cache does not change the digest.
 
     Args:
         split: The training split.
-        blocks: Block indices in reading order, in chunks of any length. A prefix that determines the rest is enough.
+        blocks: Block indices in reading order, in chunks of any length. For a fixed set, only the first pass.
         num_blocks: Number of blocks that the run reads.
         context_length: T, targets per block.
     """
     digest, last_block = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
-    for piece in blocks:
-        digest.update(piece.astype("<i8").tobytes())
-        last_block = max(last_block, int(piece.max()))
+    for chunk in blocks:
+        digest.update(chunk.astype("<i8").tobytes())
+        last_block = max(last_block, int(chunk.max()))
     start = 0
     for shard in split.shards:
         if start >= (last_block + 1) * split.block_stride(context_length):

@@ -1,4 +1,7 @@
-"""Read blocks of a split by index, as validation does: in file order, including a padded final block."""
+"""Read the blocks (sequences of T targets) of a split by index, without shuffling.
+
+Validation reads its data this way. Unlike in training, a partial final block is padded and included.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ _READ_TOKENS = 1 << 24
 
 
 def count_blocks_with_remainder(split: TokenSplit, context_length: int) -> int:
-    """Count the blocks of a split, including a partial final block. Packed rows leave no partial block."""
+    """Count the blocks of a split, including a partial final block. With sequence packing, all blocks are full."""
     num_full = split.num_blocks(context_length)
     return num_full + (num_full * split.block_stride(context_length) < split.num_tokens - 1)
 
 
 def select_evenly_spaced_blocks(num_blocks: int, *, max_blocks: int) -> np.ndarray:
-    """Choose n = min(wanted, num_blocks) blocks, floor(i · num_blocks / n) for i = 0, 1, …: ascending int64."""
+    """Select n = min(max_blocks, num_blocks) evenly spaced indices: floor(i · num_blocks / n) for i = 0, …, n - 1."""
     count = min(max_blocks, num_blocks)
     return np.arange(count) * num_blocks // count
 
@@ -77,8 +80,8 @@ class InMemoryBlocks:
     def batches(self, batch_size: int, *, device: torch.device) -> Iterator[Batch]:
         """Yield all blocks in order. The last batch may be smaller."""
         for start in range(0, len(self), batch_size):
-            part = slice(start, start + batch_size)
-            yield _to_batch(self._rows[part], self._num_targets[part], device)
+            batch_slice = slice(start, start + batch_size)
+            yield _to_batch(self._rows[batch_slice], self._num_targets[batch_slice], device)
 
     def gather(self, positions: np.ndarray, *, device: torch.device) -> Batch:
         """Return a batch of the blocks at the given positions in this collection."""
@@ -90,19 +93,19 @@ def _read_rows(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Read zero-padded rows, uint16 [B, T + 1], and the number of targets in each row, int64 [B]."""
     blocks = np.asarray(indices, dtype=np.int64)
-    available = count_blocks_with_remainder(split, context_length)
-    if blocks.size and (blocks.min() < 0 or blocks.max() >= available):
+    num_blocks = count_blocks_with_remainder(split, context_length)
+    if blocks.size and (blocks.min() < 0 or blocks.max() >= num_blocks):
         raise IndexError(
-            f"blocks {blocks.min()} to {blocks.max()} exceed the {available} blocks of the {split.name} split "
+            f"blocks {blocks.min()} to {blocks.max()} exceed the {num_blocks} blocks of the {split.name} split "
             f"({split.num_tokens} tokens, context_length {context_length})"
         )
     rows = np.zeros((len(blocks), context_length + 1), dtype=np.uint16)
     starts = blocks * split.block_stride(context_length)
     num_targets = np.minimum(context_length, split.num_tokens - 1 - starts)
-    is_first = np.diff(blocks, prepend=blocks[:1] - 2) != 1
-    is_first[:: max(1, _READ_TOKENS // context_length)] = True  # avoids a second copy of a large fixed set
-    run_starts = np.flatnonzero(is_first)
-    for first, end in zip(run_starts, np.append(run_starts, len(blocks))[1:], strict=True):
+    starts_read = np.diff(blocks, prepend=blocks[:1] - 2) != 1
+    starts_read[:: max(1, _READ_TOKENS // context_length)] = True  # avoids a second copy of a large fixed set
+    read_starts = np.flatnonzero(starts_read)
+    for first, end in zip(read_starts, np.append(read_starts, len(blocks))[1:], strict=True):
         begin = int(starts[first])
         tokens = split.read(begin, int(starts[end - 1] + num_targets[end - 1]) + 1 - begin)
         for row, start, count in zip(rows[first:end], starts[first:end] - begin, num_targets[first:end], strict=True):

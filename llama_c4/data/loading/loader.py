@@ -1,11 +1,12 @@
-"""The interface of the training stream, and the choice of loader.
+"""Define the interface of the training stream, and open the configured loader.
 
-There are no data loader worker processes. Copying a batch through shared memory would cost more than assembling it: a
-gather from a shard group in memory delivers hundreds of millions of targets per second, far more than these models
-consume.
+The stream yields blocks: sequences of T targets (predicted tokens). There are no DataLoader worker processes. Copying a
+batch through shared memory would cost more than assembling it: indexing into shards that are already in memory delivers
+hundreds of millions of targets per second, far more than these models consume.
 
-With N simulated workers, one `batch` call returns a global batch of N·B blocks. Worker i gets rows i, i + N, i + 2N, …
-of the stream, also across groups and epochs, so the workers' blocks partition the stream.
+In simulated decentralized training with N workers, one `batch` call returns a global batch of N·B blocks. Worker i gets
+rows i, i + N, i + 2N, … of the stream, also across shard groups and epochs, so the workers' blocks partition the
+stream.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class BlockStream(Protocol):
         """Return the scalars to checkpoint: loader version, the settings that determine the order, and the cursor."""
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError, with both values, unless this stream matches the saved stream."""
+        """Raise CheckpointError if a setting differs from the saved state. The message shows both values."""
 
     def digest(self, num_blocks: int) -> str:
         """Hash the content and order of the first `num_blocks` blocks; see the `digest` module."""
@@ -79,7 +80,7 @@ def build_stream(
     num_workers: int = 1,
     is_full_batch: bool = False,
 ) -> BlockStream:
-    """Open the training stream: a fixed set if there is one, otherwise the loader that `data.loader` selects.
+    """Open the training stream: a fixed subset if `data.fixed_tokens` is set, otherwise the loader in `data.loader`.
 
     Args:
         data: The data config.
@@ -89,7 +90,7 @@ def build_stream(
         total_blocks: Number of blocks that training will read.
         device: Device of the batches.
         num_workers: Number of workers that share the blocks.
-        is_full_batch: Whether every update uses the entire fixed set, which is then read in file order.
+        is_full_batch: Whether every optimizer step uses the entire fixed set, which is then read in file order.
     Raises:
         DataError: The cache has too few blocks. The message shows how to prepare enough.
     """

@@ -1,6 +1,8 @@
-"""Loader v1, used by the archived campaign: shuffle the ranges of a prefix of the cache, then the blocks in each range.
+"""Loader v1, the shuffling scheme of the sweeps published by WangZesen/tiny-llm.
 
-The order depends on the token budget, so its runs cannot be extended. Loader v2 is the default.
+The loader takes as many blocks (sequences of T targets) from the start of the cache as the run needs, and cuts this
+prefix into ranges. It shuffles the ranges, and then the blocks within each range. The order depends on the token
+budget, so a run that uses this loader cannot be extended. Loader v2 is the default.
 """
 
 from __future__ import annotations

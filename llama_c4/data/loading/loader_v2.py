@@ -1,4 +1,7 @@
-"""Loader v2, the default: read shard groups in file order, shuffle within each group, and prefetch the next."""
+"""Loader v2, the default: read groups of shards in file order, and prefetch the next group in the background.
+
+The blocks (sequences of T targets) are shuffled within each group.
+"""
 
 from __future__ import annotations
 

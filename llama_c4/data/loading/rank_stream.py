@@ -14,8 +14,9 @@ from llama_c4.data.loading.loader import BlockStream, StreamWrapper
 class RankStream(StreamWrapper):
     """The `BlockStream` of one data-parallel rank.
 
-    From the blocks [first, first + count), rank r gets [first + r·B, first + (r + 1)·B). These are the micro-batches
-    that a single process would read in sequence. In the last micro-step of an update, some ranks may get empty batches.
+    From the blocks (sequences) [first, first + count), rank r gets [first + r·B, first + (r + 1)·B). These are the
+    micro-batches that a single process would read in sequence. In the last gradient accumulation step before an
+    optimizer step, some ranks may get empty batches.
 
     Args:
         stream: The global stream.

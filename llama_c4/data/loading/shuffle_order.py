@@ -1,9 +1,9 @@
 """Map positions in the training stream to blocks, as pure functions of sizes and a seed. Does not import torch.
 
-A *block* has T targets. In a token stream, block i is tokens [iT, iT + T], so adjacent blocks share one token and n
-tokens contain floor((n - 1) / T) blocks. With sequence packing no token is shared: block i is tokens [iS, iS + T] with
-stride S = T + 1. Both orders visit every block in their range exactly once, and support random access by position. A
-seed of None keeps file order.
+A *block* is a sequence of T targets (predicted tokens). In a token stream, block i is tokens [iT, iT + T], so adjacent
+blocks share one token and n tokens contain floor((n - 1) / T) blocks. With sequence packing no token is shared: block i
+is tokens [iS, iS + T] with stride S = T + 1. `GroupOrder` and `RangeOrder` both visit each of their blocks exactly
+once, and support random access by position. A seed of None keeps file order.
 
 Permutations come from NumPy's PCG64, seeded with `SeedSequence([seed, purpose, counter])`, which is stable across NumPy
 releases. With several passes (`data.passes`), pass k >= 1 uses `SeedSequence([seed, purpose, counter, k])`.
@@ -39,9 +39,9 @@ def group_tokens_needed(
 def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
     """Compute the training tokens that a cache needs for the configured loader to deliver `total_blocks`.
 
-    A fixed set needs only its blocks, and v1 needs all blocks. v2 needs full shard groups plus the rest of the last
-    block,
-    although an exhausted source also provides its partial last group. A multi-pass run needs the tokens of one pass.
+    A run on a fixed subset (`data.fixed_tokens`) needs only the blocks of that subset. Loader v1 needs exactly
+    `total_blocks` blocks. Loader v2 needs full shard groups plus the rest of the last block, although it also uses a
+    partial last group if the source is exhausted. A multi-pass run needs only the tokens of one pass.
     """
     stride = context_length + uses_sequence_packing(data)
     if data.fixed_tokens is not None:
@@ -61,7 +61,7 @@ def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -
 
 
 def uses_sequence_packing(data: DataConfig) -> bool:
-    """Check whether the training split consists of packed rows."""
+    """Check whether the training split is prepared with sequence packing."""
     return not isinstance(data, MarkovConfig) and data.longest_document is not None
 
 
@@ -103,13 +103,12 @@ class GroupOrder:
     """The order of loader v2: groups of consecutive shards in file order, with the blocks of each group shuffled.
 
     A block belongs to the group that contains its first token. If group g ends at token b_g, its blocks are
-    [ceil(b_{g-1} / S), ceil(b_g / S)), and it is usable if its last block is complete. This excludes a partial last
-    group,
-    whose order would change when the cache is extended. If the source is exhausted, the cache cannot be extended, and
-    the
-    full blocks of the last group are used too. Group g is always permuted entirely, with SeedSequence([seed, 1, g]),
-    even
-    if training stops inside it, so the order does not depend on the token budget.
+    [ceil(b_{g-1} / S), ceil(b_g / S)). A group is usable only if its last block is complete. This excludes a partial
+    last group, whose order would change when the cache is extended. If the source is exhausted, the cache cannot be
+    extended, so the full blocks of the last group are used too.
+
+    Group g is always permuted entirely, with SeedSequence([seed, 1, g]), even if training stops inside it. The order
+    therefore does not depend on the token budget.
 
     Args:
         shard_tokens: Token count of each shard, in file order.
@@ -156,13 +155,13 @@ class GroupOrder:
         """Number of blocks in all usable groups."""
         return self._ends[-1] if self._ends else 0
 
-    def truncate(self, blocks: int) -> GroupOrder | None:
-        """Return the order from when the cache had only `blocks` blocks; None if that is not a group boundary."""
-        if blocks not in self._ends:
+    def truncate(self, num_blocks: int) -> GroupOrder | None:
+        """Return the order of a cache with only the first `num_blocks` blocks; None if that is not a group boundary."""
+        if num_blocks not in self._ends:
             return None
-        shorter = copy(self)
-        shorter._ends = self._ends[: self._ends.index(blocks) + 1]
-        return shorter
+        truncated = copy(self)
+        truncated._ends = self._ends[: self._ends.index(num_blocks) + 1]
+        return truncated
 
     def span(self, span_index: int) -> Span:
         """Return a group by index. Groups are visited in file order."""
@@ -181,15 +180,14 @@ class GroupOrder:
 
 
 class RangeOrder:
-    """The order of loader v1: block-aligned ranges of a prefix are shuffled, and then the blocks within each range.
+    """The order of loader v1: cut the first blocks into ranges, shuffle the ranges, then shuffle within each range.
 
     A range has floor(buffer bytes / (2 T)) blocks, and the last range has the remainder. The ranges are permuted with
     SeedSequence([seed, 0]), and the blocks of range r (in file order) with SeedSequence([seed, 1, r]). The order
-    depends on
-    the length of the prefix, and therefore on the token budget.
+    depends on `total_blocks`, and therefore on the token budget.
 
     Args:
-        total_blocks: Number of blocks in the prefix.
+        total_blocks: Number of blocks to use, counted from the start of the cache.
         buffer_size_mib: Size of a range in MiB of uint16 tokens.
         context_length: T, targets per block.
         seed: Shuffle seed; None keeps file order.
@@ -209,9 +207,9 @@ class RangeOrder:
         lengths = np.minimum(self.range_blocks, total_blocks - self._order * self.range_blocks)
         self._ends = np.cumsum(lengths).tolist()
 
-    def truncate(self, blocks: int) -> RangeOrder:
-        """Return the order from when the cache had only `blocks` blocks."""
-        return RangeOrder(blocks, **self._sizes, seed=self.seed, pass_index=self.pass_index)
+    def truncate(self, num_blocks: int) -> RangeOrder:
+        """Return the order of a cache with only the first `num_blocks` blocks."""
+        return RangeOrder(num_blocks, **self._sizes, seed=self.seed, pass_index=self.pass_index)
 
     def span(self, span_index: int) -> Span:
         """Return a range by its index in the shuffled order."""
@@ -251,8 +249,8 @@ class PassOrder:
 
     def truncate(self, pass_blocks: int) -> PassOrder | None:
         """Restrict every pass to the first `pass_blocks` blocks; None if that is not a group boundary."""
-        shorter = [self._build_order(k).truncate(pass_blocks) for k in range(self._passes)]
-        orders = [order for order in shorter if order is not None]
+        truncated = [self._build_order(k).truncate(pass_blocks) for k in range(self._passes)]
+        orders = [order for order in truncated if order is not None]
         return PassOrder(orders.__getitem__, passes=self._passes) if orders else None
 
     def span(self, span_index: int) -> Span:

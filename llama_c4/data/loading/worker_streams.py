@@ -1,10 +1,10 @@
-"""Distribute the training stream to N simulated workers. Batches are [N, B, T].
+"""Distribute the training stream to the N workers of simulated decentralized training. Batches are [N, B, T].
 
-split      the workers partition one stream: worker i gets blocks i, i + N, i + 2N, …
+split      the workers partition one stream: worker i gets blocks (sequences) i, i + N, i + 2N, …
 shared     every worker reads the same blocks
 separate   every worker reads a separate stream
 
-With `split`, positions count the blocks of all workers. Otherwise they count the blocks of one worker.
+With `split`, a stream position counts the blocks of all workers. Otherwise it counts the blocks of one worker.
 """
 
 from __future__ import annotations

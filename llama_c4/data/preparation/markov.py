@@ -17,7 +17,7 @@ from llama_c4.data.sources.markov import build_chain
 
 
 class MarkovPreparation:
-    """Writes both splits of a Markov chain. This takes seconds, so it restarts instead of resuming."""
+    """Writes both splits of a Markov chain. This takes only seconds, so an interrupted preparation starts over."""
 
     def __init__(self, data: MarkovConfig, *, vocab_size: int, display: PreparationDisplay) -> None:
         self._data = data
@@ -26,15 +26,15 @@ class MarkovPreparation:
         self._display = display
 
     def is_enough(self, cache: TokenCache) -> bool:
-        """Check that both splits are complete. Their lengths are settings, which `check_base` compares."""
+        """Check that both splits are complete. Their lengths count as settings, so they are compared separately."""
         return has_enough_tokens(cache.train, None) and has_enough_tokens(cache.validation, None)
 
     def check_base(self, cache: TokenCache) -> None:
         reject_differences(cache, compare_settings(cache.manifest, self._settings))
         cache.verify()
 
-    def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        work.resume({"settings": self._settings}, base=None)
+    def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        working_folder.resume({"settings": self._settings}, base=None)
         return {
             **self._settings,
             "format": FORMAT,
@@ -46,15 +46,19 @@ class MarkovPreparation:
             "ancestors": [],
             "validation_complete": True,
             "splits": {
-                "train": self._write(work, "train", self._data.train_tokens),
-                "validation": self._write(work, "validation", self._data.validation_tokens),
+                "train": self._write(working_folder, "train", self._data.train_tokens),
+                "validation": self._write(working_folder, "validation", self._data.validation_tokens),
             },
         }
 
-    def _write(self, work: WorkingFolder, split: str, num_tokens: int) -> dict[str, Any]:
+    def _write(self, working_folder: WorkingFolder, split: str, num_tokens: int) -> dict[str, Any]:
         self._display.start(split)
         writer = SplitWriter(
-            work.path, split, shard_tokens=self._data.shard_tokens, start=FullShards(), on_full_shard=lambda _: None
+            working_folder.path,
+            split,
+            shard_tokens=self._data.shard_tokens,
+            start=FullShards(),
+            on_full_shard=lambda _: None,
         )
         try:
             for tokens in self._chain.tokens(split, num_tokens):

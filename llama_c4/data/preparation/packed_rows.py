@@ -1,7 +1,7 @@
 """Prepare caches from token files, and from text corpora with sequence packing.
 
-Packing takes only seconds or minutes, so it restarts after an interruption. Text is first tokenized into an
-intermediate cache in the working folder, and that step resumes.
+Sequence packing takes only seconds or minutes, so it starts over after an interruption. A text corpus is first
+tokenized into an intermediate cache in the working folder; an interrupted tokenization does resume.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _PIECE_TOKENS = 1 << 24
 
 
 class TokenFilesPreparation:
-    """Copies token files into a cache, as packed rows or a token stream, up to the requested token count.
+    """Copies token files into a cache, with or without sequence packing, up to the requested token count.
 
     Args:
-        context_length: T, targets per row.
-        train_tokens_needed: Used if `data.train_tokens` is null.
+        context_length: T. With sequence packing, each row has T + 1 tokens.
+        train_tokens_needed: Training tokens to copy if `data.train_tokens` is null.
     """
 
     def __init__(
@@ -52,20 +52,20 @@ class TokenFilesPreparation:
     ) -> None:
         self._data, self._display, self._context_length = data, display, context_length
         self._vocab_size = vocab_size
-        self._targets = {
+        self._min_tokens = {
             "train": data.train_tokens or train_tokens_needed,
             "validation": None if data.validation_tokens is None else data.validation_tokens + 1,
         }
 
     def is_enough(self, cache: TokenCache) -> bool:
-        return all(has_enough_tokens(split, self._targets[split.name]) for split in (cache.train, cache.validation))
+        return all(has_enough_tokens(split, self._min_tokens[split.name]) for split in (cache.train, cache.validation))
 
     def check_base(self, cache: TokenCache) -> None:
         settings = build_token_file_settings(self._data, vocab_size=self._vocab_size)
-        rows = build_row_settings(self._data, context_length=self._context_length)
+        row_settings = build_row_settings(self._data, context_length=self._context_length)
         source = self._open_source()
         reject_differences(
-            cache, compare_settings(cache.manifest, settings | rows) + compare_files(cache, source.files)
+            cache, compare_settings(cache.manifest, settings | row_settings) + compare_files(cache, source.files)
         )
         cache.verify()
 
@@ -92,7 +92,7 @@ class TokenFilesPreparation:
             "tokenizer": None,
             "entropy_floor": None,
             "ancestors": build_ancestors(base),
-            "validation_complete": self._targets["validation"] is None,
+            "validation_complete": self._min_tokens["validation"] is None,
             "splits": splits,
         }
 
@@ -103,7 +103,7 @@ class TokenFilesPreparation:
         self, working_folder: WorkingFolder, split: str, pieces: Iterator[Tokens], source: TokenFiles
     ) -> dict[str, Any]:
         record = write_tokens(
-            working_folder, split, pieces, self._data.shard_tokens, self._targets[split], self._display
+            working_folder, split, pieces, self._data.shard_tokens, self._min_tokens[split], self._display
         )
         files = [
             {"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in source.opened_files[split]
@@ -124,15 +124,15 @@ class PackedTextPreparation:
         display: PreparationDisplay,
     ) -> None:
         self._data, self._vocab_size, self._display = data, vocab_size, display
-        self._rows = build_row_settings(data, context_length=context_length)
-        self._target = resolve_train_target(data, train_tokens_needed)
-        self._text_preparation = self._build_text_preparation(self._target)
+        self._row_settings = build_row_settings(data, context_length=context_length)
+        self._min_tokens = resolve_train_target(data, train_tokens_needed)
+        self._text_preparation = self._build_text_preparation(self._min_tokens)
 
     def is_enough(self, cache: TokenCache) -> bool:
         return self._text_preparation.is_enough(cache)
 
     def check_base(self, cache: TokenCache) -> None:
-        reject_differences(cache, compare_settings(cache.manifest, self._rows))
+        reject_differences(cache, compare_settings(cache.manifest, self._row_settings))
         self._text_preparation.check_base(cache)
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
@@ -142,8 +142,8 @@ class PackedTextPreparation:
             "train_tokens": None,
             "prepare_processes": None,
         }
-        working_folder.resume({**self._rows, "data": data_settings, "vocab_size": self._vocab_size}, base=None)
-        text_cache = self._prepare_text_cache(working_folder.path / TEXT_CACHE_FOLDER, self._target)
+        working_folder.resume({**self._row_settings, "data": data_settings, "vocab_size": self._vocab_size}, base=None)
+        text_cache = self._prepare_text_cache(working_folder.path / TEXT_CACHE_FOLDER, self._min_tokens)
         fingerprint = text_cache.manifest["tokenizer"]["fingerprint"]
         if (
             base is not None
@@ -151,13 +151,13 @@ class PackedTextPreparation:
             and self._data.tokenizer == "train"
         ):
             raise DataError(
-                f"data.cache_dir={base.path}: cannot be extended, because data.tokenizer={self._data.tokenizer} now "
-                f"gives another tokenizer. Prepare a new data.cache_dir."
+                f"data.cache_dir={base.path} cannot be extended, because data.tokenizer={self._data.tokenizer} now "
+                "produces a different tokenizer. Prepare a new data.cache_dir."
             )
         train = self._pack(working_folder, text_cache)
-        while not reaches_target(train, self._target):  # packing dropped the ends of documents
-            assert self._target is not None
-            growth_factor = self._target / max(train["tokens"], self._target // 2)
+        while not reaches_target(train, self._min_tokens):  # packing drops tokens, so tokenize more
+            assert self._min_tokens is not None
+            growth_factor = self._min_tokens / max(train["tokens"], self._min_tokens // 2)
             text_cache = self._prepare_text_cache(
                 working_folder.path / TEXT_CACHE_FOLDER, math.ceil(text_cache.train.num_tokens * growth_factor)
             )
@@ -169,7 +169,7 @@ class PackedTextPreparation:
         working_folder.write_provenance({**read_provenance(text_cache.path), "packing": packing})
         manifest = {key: value for key, value in text_cache.manifest.items() if key != "identity"}
         splits = {"validation": manifest["splits"]["validation"], "train": train}
-        return {**manifest, **self._rows, "ancestors": build_ancestors(base), "splits": splits}
+        return {**manifest, **self._row_settings, "ancestors": build_ancestors(base), "splits": splits}
 
     def _build_text_preparation(self, train_tokens: int | None) -> TextPreparation:
         data = replace(cast("Any", self._data), train_tokens=train_tokens)
@@ -178,7 +178,7 @@ class PackedTextPreparation:
         )
 
     def _prepare_text_cache(self, folder: Path, train_tokens: int | None) -> TokenCache:
-        """Tokenize the corpus into an unpacked cache with at least `train_tokens` training tokens."""
+        """Tokenize the corpus, without sequence packing, into a cache with at least `train_tokens` training tokens."""
         preparation = self._build_text_preparation(train_tokens)
         text_cache = TokenCache.open(folder) if folder.exists() else None
         if text_cache is not None and preparation.is_enough(text_cache):
@@ -192,11 +192,14 @@ class PackedTextPreparation:
 
     def _pack(self, working_folder: WorkingFolder, text_cache: TokenCache) -> dict[str, Any]:
         assert text_cache.eos_id is not None
-        rows = self._rows["rows"]
+        row_settings = self._row_settings["rows"]
         # Each EOS serves as the next document's begin token, so the first document needs an extra EOS.
         pieces = chain([np.array([text_cache.eos_id], np.uint16)], _read_pieces(text_cache.train))
         packed = pack_stream(
-            pieces, begin=text_cache.eos_id, longest=rows["longest_document"], row_tokens=rows["context_length"] + 1
+            pieces,
+            begin=text_cache.eos_id,
+            longest=row_settings["longest_document"],
+            row_tokens=row_settings["context_length"] + 1,
         )
         record = write_tokens(working_folder, "train", packed, self._data.shard_tokens, None, self._display)
         text_record = text_cache.manifest["splits"]["train"]
@@ -213,10 +216,10 @@ def write_tokens(
     split: str,
     pieces: Iterable[Tokens],
     shard_tokens: int,
-    target: int | None,
+    min_tokens: int | None,
     display: PreparationDisplay,
 ) -> dict[str, Any]:
-    """Write tokens [n], or rows [n, T + 1], until `target` tokens are written. Rows are never cut.
+    """Write token arrays [n], or rows [n, T + 1], until the split has `min_tokens` tokens. Rows are never cut.
 
     Returns:
         The manifest record of the split.
@@ -228,12 +231,12 @@ def write_tokens(
     complete = True
     try:
         for piece in pieces:
-            width = piece[0].size if len(piece) else 1
-            num_rows = len(piece) if target is None else -(-(target - writer.num_tokens) // width)
+            tokens_per_row = piece[0].size if len(piece) else 1
+            num_rows = len(piece) if min_tokens is None else -(-(min_tokens - writer.num_tokens) // tokens_per_row)
             writer.add(EncodedBatch(piece[:num_rows].reshape(-1), [], np.empty(0, np.int64)))
-            fraction = None if target is None else writer.num_tokens / target
+            fraction = None if min_tokens is None else writer.num_tokens / min_tokens
             display.update(tokens=writer.num_tokens, fraction=fraction)
-            if target is not None and writer.num_tokens >= target:
+            if min_tokens is not None and writer.num_tokens >= min_tokens:
                 complete = False
                 break
         record = writer.finish()

@@ -1,4 +1,7 @@
-"""The locked working folder `NAME.partial`, whose journal lets an interrupted preparation resume."""
+"""Manage `NAME.partial`, the locked working folder in which the cache `NAME` is prepared.
+
+Its journal (`progress.json`) lets an interrupted preparation resume.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,14 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock
 
 _JOURNAL = "progress.json"
 TEXT_CACHE_FOLDER = "text"
-"""Subfolder for the intermediate, unpacked cache that sequence packing reads."""
+"""Subfolder for the intermediate tokenized corpus, which is the input of sequence packing."""
 
 
 class WorkingFolder:
     """The locked folder of one preparation, and its journal.
 
-    The journal records the settings, the identity of the cache being extended and, for each split, either the full
-    shards
-    that are synced to disk or the finished manifest record.
+    The journal records the settings and the identity of the cache being extended. For an unfinished split, it records
+    the full shards that are synced to disk; for a finished split, its manifest record.
 
     Attributes:
         path: `NAME.partial`.
@@ -48,19 +50,24 @@ class WorkingFolder:
     def resume(self, settings: dict[str, Any], *, base: str | None) -> bool:
         """Load the journal if it has these settings and its shards are intact. Otherwise clear the folder.
 
+        Args:
+            settings: The settings that determine the cache's tokens.
+            base: Identity of the cache being extended; None for a new cache.
         Returns:
             True if an interrupted preparation is resumed.
         """
         expected = {"settings": settings, "base": base}
         try:
             self._journal = json.loads((self.path / _JOURNAL).read_bytes())
-            usable = all(self._journal.get(key) == value for key, value in expected.items()) and self._verify_shards()
+            can_resume = (
+                all(self._journal.get(key) == value for key, value in expected.items()) and self._verify_shards()
+            )
         except (OSError, ValueError, KeyError, TypeError, DataError):
-            usable = False
-        if not usable:
+            can_resume = False
+        if not can_resume:
             self.reset()
             self._save({**expected, "full_shards": {}, "finished": {}})
-        return usable
+        return can_resume
 
     def get_tokenizer_record(self) -> dict[str, Any] | None:
         """Return the manifest record of the saved tokenizer, or None if none was saved yet."""
@@ -73,7 +80,7 @@ class WorkingFolder:
 
     @property
     def commit(self) -> str | None:
-        """The dataset commit that was resolved because the config specifies no revision."""
+        """The dataset's Hub commit, recorded if the config specifies no revision; otherwise None."""
         return self._journal.get("commit")
 
     def save_commit(self, commit: str) -> None:
@@ -112,7 +119,11 @@ class WorkingFolder:
         self._journal = {}
 
     def publish(self, manifest: dict[str, Any]) -> TokenCache:
-        """Rename the folder to the cache, or move its shards into the cache being extended; the manifest is last."""
+        """Turn the folder into the finished cache, and open it.
+
+        A new cache is created by renaming the folder. If an existing cache is extended, the new shards are moved into
+        it, and its manifest is replaced last.
+        """
         manifest = {**manifest, "identity": manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
         self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL})
@@ -142,7 +153,9 @@ class WorkingFolder:
             self.discard()
 
     def _move_into_cache(self, shards: Collection[str], manifest: dict[str, Any]) -> None:
-        """Extend the cache without modifying any file in the old manifest, so that its readers are unaffected."""
+        """Extend the cache without modifying any shard that the old manifest lists, so that running jobs are
+        unaffected.
+        """
         for name in (*shards, PROVENANCE):
             if (self.path / name).exists():
                 (self.path / name).rename(self._cache_path / name)
@@ -210,7 +223,7 @@ def claim_working_folder(cache_path: Path) -> Generator[WorkingFolder, None, Non
         lock = FolderLock(path)
     except FolderBusyError as busy:
         raise DataError(
-            f"{path}: is being prepared by {busy.holder}. Wait for it, or choose another data.cache_dir."
+            f"{path} is being prepared by {busy.holder}. Wait for it to finish, or choose another data.cache_dir."
         ) from None
     try:
         yield WorkingFolder(cache_path, path)

@@ -46,15 +46,13 @@ def prepare(
     """Build the token cache at `data.cache_dir`, or reuse, resume or extend an existing cache.
 
     An existing cache is compared with the config and hashed, and is returned unchanged if it has enough tokens.
-    Otherwise
-    shards are appended: the full shards stay byte-identical, and the old training tokens remain a prefix. The result
-    does
-    not depend on the number of processes or on interruptions.
+    Otherwise shards are appended: the full shards stay byte-identical, and the old training tokens remain a prefix. The
+    result does not depend on the number of processes or on interruptions.
 
     Args:
         data: The data config.
         vocab_size: V, the model's vocabulary size.
-        context_length: T, targets per block. A cache without a single full block is rejected.
+        context_length: T. A cache is rejected if it is too small for one block (a sequence of T + 1 tokens).
         train_tokens_needed: Tokens that the run's loader needs (see `shuffle_order.tokens_needed`). Used for Hub data
             and token files if `data.train_tokens` is null.
         verify: Only compare and hash the cache, which must exist.
@@ -95,10 +93,10 @@ def prepare(
         if verify or (cache is not None and preparation.is_enough(cache)):
             cache = cache or TokenCache.open(path)  # raises the error for a missing cache
             preparation.check_base(cache)
-            skip_locations = verify or (path / SOURCE_PATHS_FILE).exists() or not os.access(path, os.W_OK)
+            skip_saving_paths = verify or (path / SOURCE_PATHS_FILE).exists() or not os.access(path, os.W_OK)
         else:
-            cache, skip_locations = _build_cache(path, preparation), False
-        if not skip_locations and not isinstance(data, MarkovConfig):
+            cache, skip_saving_paths = _build_cache(path, preparation), False
+        if not skip_saving_paths and not isinstance(data, MarkovConfig):
             _save_source_locations(path, data)
     if cache.train.num_blocks(context_length) == 0:
         raise DataError(
@@ -109,7 +107,7 @@ def prepare(
 
 
 def _save_source_locations(path: Path, data: TextConfig | TokenFilesConfig) -> None:
-    """Record the corpus and tokenizer paths, so that `data.cache_dir` is enough to extend the cache."""
+    """Record the corpus and tokenizer paths, so that a later command can extend the cache given only its folder."""
     names = [key.removeprefix("data.") for key in SOURCE_PATH_KEYS]
     with translate_write_errors(path):
         write_text(
@@ -128,7 +126,10 @@ class _Preparation(Protocol):
         """Raise DataError unless a cache has these settings and all its shards are intact."""
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        """Write the tokens that `base` lacks to the working folder, and return the manifest without its identity."""
+        """Write the missing tokens to the working folder, and return the manifest without its identity.
+
+        `base` is the existing cache to extend, or None for a new cache.
+        """
 
 
 def _open_existing(path: Path) -> TokenCache | None:
@@ -151,10 +152,10 @@ def _build_cache(path: Path, preparation: _Preparation) -> TokenCache:
             working_folder.discard_if_empty()
             if not working_folder.num_shards:
                 raise
-            to_move = "that folder" if base is None else "that folder and the cache"
+            folders_to_move = "that folder" if base is None else "that folder and the cache"
             raise DataError(
                 f"{error} Preparation resumes after the {format_count(working_folder.num_shards, 'shard')} in "
-                f"{working_folder.path}. To resume on another disk, move {to_move} there first."
+                f"{working_folder.path}. To resume on another disk, move {folders_to_move} there first."
             ) from error
         except BaseException:
             working_folder.discard_if_empty()
@@ -163,23 +164,23 @@ def _build_cache(path: Path, preparation: _Preparation) -> TokenCache:
 
 @contextmanager
 def exit_on_sigterm(*, owns_process: bool = False) -> Generator[None, None, None]:
-    """Turn SIGTERM into SystemExit(75), so that worker processes are shut down. Acts only in the main thread.
+    """Turn SIGTERM into SystemExit(75), so that tokenizer processes are shut down. Acts only in the main thread.
 
     Args:
-        owns_process: Keep ignoring SIGTERM after that exit, so that a repeated signal cannot change the exit code.
-            Otherwise the previous handler is always restored.
+        owns_process: If a SIGTERM was received, keep ignoring SIGTERM after the context ends, so that a repeated signal
+            cannot change the exit code. If False, the previous handler is always restored.
     """
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) is _exit_stopped:
+    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) is _handle_sigterm:
         yield
         return
-    previous = signal.signal(signal.SIGTERM, _exit_stopped)
+    previous = signal.signal(signal.SIGTERM, _handle_sigterm)
     try:
         yield
     finally:
-        if not owns_process or signal.getsignal(signal.SIGTERM) is _exit_stopped:
+        if not owns_process or signal.getsignal(signal.SIGTERM) is _handle_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL if previous is None else previous)
 
 
-def _exit_stopped(signum: int, frame: FrameType | None) -> None:
+def _handle_sigterm(signum: int, frame: FrameType | None) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second signal would interrupt the cleanup
     raise SystemExit(EXIT_STOPPED)

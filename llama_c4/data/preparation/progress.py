@@ -24,14 +24,14 @@ class PreparationDisplay:
     """A context manager that shows documents, tokens, throughput and remaining time on stderr.
 
     Args:
-        enabled: False shows only warnings, as does a log level above INFO.
+        enabled: If False, or if the log level is above INFO, only warnings are shown.
     """
 
     def __init__(self, *, enabled: bool) -> None:
         enabled = enabled and logger.isEnabledFor(logging.INFO)
         self._console = Console(stderr=True, quiet=not enabled)
         self._split, self._fraction = "", 0.0
-        self._fields: list[tuple[int, str]] = []
+        self._fields: list[tuple[int, str]] = []  # (priority, text); see `render_progress_line`
         self._started = self._last_printed = 0.0
         self._first_tokens: int | None = None
         self._live: Live | None = None
@@ -54,7 +54,7 @@ class PreparationDisplay:
             documents: Documents so far; None omits the count.
         """
         if self._first_tokens is None:
-            self._first_tokens = tokens  # throughput excludes the tokens of earlier attempts
+            self._first_tokens = tokens  # throughput excludes tokens written before an interruption
         now = time.monotonic()
         if self._live is None and now - self._last_printed < _SECONDS_BETWEEN_LINES:
             return
@@ -92,7 +92,7 @@ class PreparationDisplay:
     def _render(self, width: int) -> Text:
         if not self._split:
             return Text()
-        can_draw = not self._console.options.ascii_only
+        supports_unicode = not self._console.options.ascii_only
         return render_progress_line(
-            self._fraction, self._fields, width=width, label=self._split, supports_unicode=can_draw
+            self._fraction, self._fields, width=width, label=self._split, supports_unicode=supports_unicode
         )

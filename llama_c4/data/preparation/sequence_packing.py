@@ -1,8 +1,9 @@
-"""Sequence packing as in the GPT-2 speedrun: pack documents into rows that share no tokens.
+"""Sequence packing as in modded-nanogpt: pack documents into rows that share no tokens.
 
-Documents are appended to a row until it is full, each truncated to the maximum length and to the remaining space. The
-next row starts with the next document, so truncated tokens are dropped. Every row therefore starts at a document
-boundary, and the last target of a complete document is the begin token of the next document.
+Documents are appended to a row until it is full. Each document is truncated to the maximum document length and to the
+space that remains in the row. The next row starts with the next document, so truncated tokens are dropped. Every row
+therefore starts at a document boundary, and the last target of a complete document is the begin token of the next
+document.
 """
 
 from __future__ import annotations
@@ -19,21 +20,23 @@ def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[
 
     Args:
         tokens: uint16 [n]. Tokens before the first begin token are skipped.
-        begin: The first token of every document.
+        begin: Id of the BOS token that starts every document.
         longest: Maximum tokens per document, including the begin token.
-        row_tokens: T + 1.
+        row_tokens: Tokens per row, T + 1 for context length T.
     Returns:
         The full rows, uint16 [rows, T + 1], and the index in `tokens` of the first document after those rows.
     """
     starts = np.flatnonzero(tokens == begin)
     lengths = np.minimum(np.diff(starts, append=len(tokens)), longest)
-    kept = np.concatenate([tokens[:0], *(tokens[s : s + n] for s, n in zip(starts, lengths, strict=True))])
+    truncated_documents = np.concatenate(
+        [tokens[:0], *(tokens[s : s + n] for s, n in zip(starts, lengths, strict=True))]
+    )
     offsets = np.concatenate([[0], np.cumsum(lengths)])  # document starts in `kept`
-    rows, first = list[Tokens](), 0
-    while offsets[first] + row_tokens <= len(kept):
-        rows.append(kept[offsets[first] : offsets[first] + row_tokens])
-        first = int(np.searchsorted(offsets, offsets[first] + row_tokens))
-    next_start = int(starts[first]) if first < len(starts) else len(tokens)
+    rows, next_document = list[Tokens](), 0
+    while offsets[next_document] + row_tokens <= len(truncated_documents):
+        rows.append(truncated_documents[offsets[next_document] : offsets[next_document] + row_tokens])
+        next_document = int(np.searchsorted(offsets, offsets[next_document] + row_tokens))
+    next_start = int(starts[next_document]) if next_document < len(starts) else len(tokens)
     return np.stack(rows) if rows else np.empty((0, row_tokens), np.uint16), next_start
 
 

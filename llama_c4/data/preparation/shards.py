@@ -106,9 +106,8 @@ class FullShards:
 class SplitWriter:
     """Writes one split as shards of `shard_tokens` little-endian uint16 tokens.
 
-    A full shard is named like `train-00007.bin`. A partial last shard includes its length, as in
-    `train-00008-123456.bin`,
-    so extending the cache writes a new file and does not affect readers of the partial shard.
+    A full shard is named like `train-00007.bin`. The name of a partial last shard includes its length, as in
+    `train-00008-123456.bin`, so extending the cache writes a new file and does not affect readers of the partial shard.
 
     Args:
         folder: Destination of the shards.
@@ -163,11 +162,11 @@ class SplitWriter:
                 )
             num_written += length
             self.num_tokens += length
-            now_complete = int(np.searchsorted(batch.ends, num_written, side="right"))
-            for document in batch.documents[num_complete:now_complete]:
+            new_num_complete = int(np.searchsorted(batch.ends, num_written, side="right"))
+            for document in batch.documents[num_complete:new_num_complete]:
                 self._next_document = self._next_document.advance(document)
                 self.snapshot = document.snapshot
-            num_complete = now_complete
+            num_complete = new_num_complete
             if shard.num_tokens == self._shard_tokens:
                 start = int(batch.ends[num_complete - 1]) if num_complete else batch.start
                 self._close_full(replace(self._next_document, offset=num_written - start))

@@ -42,13 +42,13 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer, compute_file_fingerp
 from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
 
 SPLITS = ("validation", "train")
-"""In order of preparation, so that errors surface in the small split first."""
+"""The splits in order of preparation. The small split comes first, so that errors surface early."""
 
 
 class TextPreparation:
-    """Tokenizes a corpus up to the target token count of each split. A target of None means the entire split.
+    """Tokenizes a corpus until each split has its requested token count, or entirely if that count is None.
 
-    A split ends with the document that reaches its target, so it contains only complete documents.
+    A split ends with the document that reaches the count, so it contains only complete documents.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class TextPreparation:
     ) -> None:
         self._data = data
         self._vocab_size = vocab_size
-        self._targets = {
+        self._min_tokens = {
             "train": resolve_train_target(data, train_tokens_needed),
             "validation": data.validation_tokens,
         }
@@ -64,8 +64,8 @@ class TextPreparation:
         self._legacy = is_legacy(Path(data.cache_dir))
 
     def is_enough(self, cache: TokenCache) -> bool:
-        return has_enough_tokens(cache.train, self._targets["train"]) and has_enough_tokens(
-            cache.validation, self._targets["validation"]
+        return has_enough_tokens(cache.train, self._min_tokens["train"]) and has_enough_tokens(
+            cache.validation, self._min_tokens["validation"]
         )
 
     def check_base(self, cache: TokenCache) -> None:
@@ -84,7 +84,7 @@ class TextPreparation:
         source = build_source(self._data, temporary_dir=working_folder.path / "corpus", legacy=self._legacy)
         settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
         request = {**settings, "tokenizer": self._describe_requested_tokenizer()}
-        # Journals of version 0.1.0 have no file signature.
+        # Version 0.1.0 wrote journals without a file signature. Resume such a journal if it read the same documents.
         if not (working_folder.was_started_with(request) and self._matches_legacy_reading(source)):
             request |= _file_signature(source)
         if working_folder.resume(request, base=base.identity if base is not None else None):
@@ -101,7 +101,7 @@ class TextPreparation:
                 name: TextSplitBuilder(
                     name,
                     self._data,
-                    target=self._targets[name],
+                    target=self._min_tokens[name],
                     working_folder=working_folder,
                     source=source,
                     encoder=encoder,
@@ -123,7 +123,7 @@ class TextPreparation:
         }
 
     def _matches_legacy_reading(self, source: DocumentSource) -> bool:
-        """Check whether the legacy rules give each split of a local source the same documents."""
+        """Check whether older versions (see `provenance.is_legacy`) read the same documents into each split."""
         data = self._data
         try:
             if isinstance(source, FilesCorpus) and isinstance(data, FilesConfig):
@@ -136,21 +136,29 @@ class TextPreparation:
         return True
 
     def _compare_dataset_files(self, cache: TokenCache, source: HubCorpus) -> list[str]:
-        """Compare a local `data=hub` folder with the cache. Without recorded hashes, only timestamps are known."""
+        """List the differences between a local `data=hub` folder and the cache.
+
+        Caches built by older versions recorded no file hashes. For those, only warn if a file is newer than the cache.
+        """
         if not self._legacy:
             return compare_files(cache, source.local_files)
         prepared_ns = min(shard.path.stat().st_mtime_ns for shard in cache.validation.shards)
         paths = (file.path for split in SPLITS for file in source.local_files(split))
-        if newer := next((path for path in paths if path and path.stat().st_mtime_ns > prepared_ns), None):
+        if newer_file := next((path for path in paths if path and path.stat().st_mtime_ns > prepared_ns), None):
             self._display.warn(
-                f"{newer} is newer than {cache.path}. If its text changed, prepare a new data.cache_dir."
+                f"{newer_file} is newer than {cache.path}. If its text changed, prepare a new data.cache_dir."
             )
         return []
 
     def _record_provenance(
         self, working_folder: WorkingFolder, source: DocumentSource, splits: dict[str, Any], eos_id: int
     ) -> None:
-        """Record files and duplicates. The duplicate limit applies only to a new cache, which no run depends on."""
+        """Write the provenance: the source files, and the documents that occur in both splits.
+
+        Raises:
+            DataError: A new cache exceeds `data.max_duplicates`. An existing cache is exempt, because runs may depend
+                on it.
+        """
         data, overlap = self._data, working_folder.measure_overlap(splits, eos_id)
         is_new = not (Path(data.cache_dir) / TOKENIZER).exists()
         if is_new and isinstance(data, FilesConfig | HubConfig) and overlap.share > data.max_duplicates:
@@ -170,7 +178,7 @@ class TextPreparation:
         working_folder.write_provenance(record)
 
     def _resolve_commit(self, dataset: str, working_folder: WorkingFolder, base: TokenCache | None) -> str | None:
-        """Return the previously resolved dataset commit, or else the latest commit. A local folder has none."""
+        """Return the previously resolved dataset commit, or else the latest commit. Returns None for a local folder."""
         if base is not None:
             return base.manifest["source"].get("revision")
         if Path(dataset).expanduser().is_dir():
@@ -199,7 +207,7 @@ class TextPreparation:
             tokenizer = load_cached_tokenizer(base.path, base.manifest["tokenizer"], name=self._data.tokenizer)
             if tokenizer.is_whole is False:
                 self._display.note(
-                    f"{base.path}: was prepared without the tokenizer's added tokens and is extended without them. "
+                    f"{base.path} was prepared without the tokenizer's added tokens and is extended without them. "
                     "To use them, prepare a new data.cache_dir."
                 )
             return tokenizer, base.manifest["tokenizer"]
@@ -210,13 +218,14 @@ class TextPreparation:
         tokenizer, origin = load_tokenizer(self._data, source, vocab_size=self._vocab_size)
         if tokenizer.may_lose_text:
             self._display.warn(
-                f"data.tokenizer={self._data.tokenizer}: does not cover all characters and has no unknown token, so "
-                "some text may be lost. data.tokenizer=train builds a lossless tokenizer."
+                f"data.tokenizer={self._data.tokenizer} does not cover all characters and has no unknown token, so "
+                "some text may be lost. Set data.tokenizer=train to build a lossless tokenizer."
             )
         if origin["origin"] == "train" and tokenizer.num_unused:
-            used = self._vocab_size - tokenizer.num_unused
+            num_learned = self._vocab_size - tokenizer.num_unused
             self._display.note(
-                f"model.vocab_size={self._vocab_size}: the training text yields only {used} entries; others are unused"
+                f"model.vocab_size={self._vocab_size}: the training text yields only {num_learned} entries; "
+                "the remaining ids are unused"
             )
         record = {
             **origin,
@@ -233,12 +242,17 @@ class TextPreparation:
 
 
 def _file_signature(source: DocumentSource) -> dict[str, str]:
-    """Identify the validation files. That split is finished first and is not read again when a preparation resumes."""
+    """Hash the list of validation files, so that a resumed preparation notices if they have changed.
+
+    The validation split is finished first and is not read again on resume.
+    """
     files: list[object]
     if isinstance(source, FilesCorpus):
-        # Shared files are compared only by name, so that replacing a corrupt training file keeps the progress.
-        separate = bool(source.selection.validation)
-        files = [(file.name, file.num_bytes if separate else None) for file in source.files("validation") or []]
+        # If both splits use the same files, ignore their sizes, so that replacing a corrupt file keeps the progress.
+        has_validation_files = bool(source.selection.validation)
+        files = [
+            (file.name, file.num_bytes if has_validation_files else None) for file in source.files("validation") or []
+        ]
     elif isinstance(source, HubCorpus) and source.folder is not None:
         files = [*source.file_records("validation", text_bytes=0)]
     else:
@@ -251,7 +265,10 @@ def resolve_train_target(data: TextConfig, train_tokens_needed: int | None) -> i
     if data.train_tokens is not None or not isinstance(data, C4Config | HubConfig):
         return data.train_tokens
     if train_tokens_needed is None:
-        raise DataError("data.train_tokens=null: the Hub corpus has 10^11 tokens. Set how many to prepare.")
+        raise DataError(
+            "data.train_tokens=null: a token count is required for Hugging Face datasets, which can be very large. "
+            "Set data.train_tokens to the number of training tokens to prepare."
+        )
     return train_tokens_needed
 
 

@@ -29,7 +29,7 @@ from llama_c4.data.sources.documents import (
 from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_of_forced_cuts
 
 UNKNOWN_CHECK_TOKENS = 1_000_000
-"""After this many tokens, a corpus with too many unknown tokens is rejected without reading it to the end."""
+"""From this many tokens on, the fraction of unknown tokens is checked after each batch, to fail early."""
 
 
 class TextSplitBuilder:
@@ -37,7 +37,7 @@ class TextSplitBuilder:
 
     Args:
         name: `train` or `validation`.
-        target: Stop after the document that reaches this token count; None writes the entire split.
+        min_tokens: Stop after the document that reaches this token count; None writes the entire split.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class TextSplitBuilder:
         encoder: Encoder,
         display: PreparationDisplay,
     ) -> None:
-        self._name, self._data, self._target = name, data, target
+        self._name, self._data, self._min_tokens = name, data, target
         self._working_folder, self._source, self._encoder, self._display = working_folder, source, encoder, display
 
     def build(self, base: TokenCache | None) -> dict[str, Any]:
@@ -63,7 +63,7 @@ class TextSplitBuilder:
         name, working_folder = self._name, self._working_folder
         base_record = base.manifest["splits"][name] if base is not None else None
         for record in (working_folder.get_finished_split(name), base_record):
-            if record is not None and reaches_target(record, self._target):
+            if record is not None and reaches_target(record, self._min_tokens):
                 return record
         base_shards = (
             FullShards()
@@ -84,10 +84,10 @@ class TextSplitBuilder:
         return record
 
     def _write(self, base_record: dict[str, Any] | None, *, start: FullShards) -> dict[str, Any]:
-        """Write the tokens after the full shards in `start`, up to the target or the end of the corpus."""
+        """Write the tokens after the full shards in `start`, until there are enough or the corpus ends."""
         name, tokenizer = self._name, self._encoder.tokenizer
         self._display.start(name)
-        reading, bound = ReadProgress(self._data.max_skipped), _restore_shuffle_bound(base_record)
+        read_progress, shuffle_limit = ReadProgress(self._data.max_skipped), _restore_shuffle_limit(base_record)
         writer = SplitWriter(
             self._working_folder.path,
             name,
@@ -97,52 +97,52 @@ class TextSplitBuilder:
             unknown_id=tokenizer.unknown_id,
         )
         try:
-            with closing(self._source.documents(name, reading)) as documents:
-                stream = warn_of_forced_cuts(documents, tokenizer, name, reading, self._display.warn)
+            with closing(self._source.documents(name, read_progress)) as documents:
+                stream = warn_of_forced_cuts(documents, tokenizer, name, read_progress, self._display.warn)
                 if name == "train":
                     size, seed = self._data.shuffle_documents, self._data.shuffle_seed
-                    stream = shuffle_documents(stream, buffer_size=size, seed=seed, bound=bound)
+                    stream = shuffle_documents(stream, buffer_size=size, seed=seed, bound=shuffle_limit)
                 _skip_to_cursor(stream, start.cursor)
                 with closing(self._encoder.encode_in_order(batch_documents(stream))) as batches:
-                    complete = self._add_batches(writer, batches, reading, start.cursor.offset)
+                    complete = self._add_batches(writer, batches, read_progress, start.cursor.offset)
             tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_tokens)
             record = writer.finish()
         finally:
             writer.abort()
-        snapshot = reading.snapshot if complete else writer.snapshot
+        snapshot = read_progress.snapshot if complete else writer.snapshot
         if record["documents"] == 0:
             raise build_empty_split_error(self._data, name)
-        if bound.first_exceeded_at is not None and bound.first_exceeded_at < record["documents"]:
-            record["shuffle_bytes"] = bound.limit
+        if shuffle_limit.first_exceeded_at is not None and shuffle_limit.first_exceeded_at < record["documents"]:
+            record["shuffle_bytes"] = shuffle_limit.limit
         has_files = self._source.files(name) is not None
         return {**record, "complete": complete, **_build_source_record(snapshot, has_files=has_files)}
 
     def _add_batches(
-        self, writer: SplitWriter, batches: Iterator[EncodedBatch], reading: ReadProgress, offset: int
+        self, writer: SplitWriter, batches: Iterator[EncodedBatch], read_progress: ReadProgress, offset: int
     ) -> bool:
-        """Add batches until the target is reached.
+        """Add batches until the split has the requested number of tokens.
 
         Args:
             offset: Tokens of the first document that are already in a full shard.
         Returns:
-            True if the corpus ended before the target.
+            True if the corpus ended first.
         """
-        target = self._target
+        min_tokens = self._min_tokens
         for batch in batches:
             if offset:
                 if offset >= batch.ends[0]:
                     raise CorpusChangedError
                 batch, offset = batch.drop_tokens(offset), 0
-            reached = target is not None and writer.num_tokens + int(batch.ends[-1]) >= target
-            if target is not None and reached:
-                batch = batch.keep_documents(int(np.searchsorted(batch.ends, target - writer.num_tokens)) + 1)
+            reached = min_tokens is not None and writer.num_tokens + int(batch.ends[-1]) >= min_tokens
+            if min_tokens is not None and reached:
+                batch = batch.keep_documents(int(np.searchsorted(batch.ends, min_tokens - writer.num_tokens)) + 1)
             writer.add(batch)
             if writer.num_tokens >= UNKNOWN_CHECK_TOKENS:
                 self._encoder.tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_tokens)
             self._display.update(
                 documents=writer.num_documents,
                 tokens=writer.num_tokens,
-                fraction=_estimate_progress(writer, reading, target),
+                fraction=_estimate_progress(writer, read_progress, min_tokens),
             )
             if reached:
                 return False
@@ -153,12 +153,12 @@ class CorpusChangedError(Exception):
     """The source no longer yields the documents that the full shards were built from."""
 
 
-def reaches_target(record: dict[str, Any], target: int | None) -> bool:
-    """Check whether a split's manifest record has `target` tokens or its source is exhausted."""
-    return record["complete"] or (target is not None and record["tokens"] >= target)
+def reaches_target(record: dict[str, Any], min_tokens: int | None) -> bool:
+    """Check whether a split's manifest record has `min_tokens` tokens or its source is exhausted."""
+    return record["complete"] or (min_tokens is not None and record["tokens"] >= min_tokens)
 
 
-def _restore_shuffle_bound(base_record: dict[str, Any] | None) -> ShuffleByteLimit:
+def _restore_shuffle_limit(base_record: dict[str, Any] | None) -> ShuffleByteLimit:
     """Return the shuffle buffer limit that an existing split was built with, or the default for a new split."""
     if base_record is None:
         return ShuffleByteLimit(SHUFFLE_BYTES)
@@ -176,11 +176,11 @@ def _skip_to_cursor(documents: Iterator[Document], cursor: Cursor) -> None:
         raise CorpusChangedError
 
 
-def _estimate_progress(writer: SplitWriter, reading: ReadProgress, target: int | None) -> float | None:
-    """Estimate the completed fraction of a split, relative to its target or to the corpus if that ends first."""
-    fractions = [] if target is None else [writer.num_tokens / target]
-    if reading.fraction and reading.documents:
-        fractions.append(writer.num_documents * reading.fraction / reading.documents)
+def _estimate_progress(writer: SplitWriter, read_progress: ReadProgress, min_tokens: int | None) -> float | None:
+    """Estimate the completed fraction of a split, relative to `min_tokens` or to the corpus if that ends first."""
+    fractions = [] if min_tokens is None else [writer.num_tokens / min_tokens]
+    if read_progress.fraction and read_progress.documents:
+        fractions.append(writer.num_documents * read_progress.fraction / read_progress.documents)
     return min(1.0, max(fractions)) if fractions else None
 
 

@@ -31,7 +31,7 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer, read_tokenizer, trai
 from llama_c4.data.tokenization.training_sample import sample_texts
 
 OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_tokens": False}
-"""Source settings that a manifest omits at these values, which keeps cache identities stable across versions."""
+"""Source settings and their defaults. Manifests omit these defaults, so that older caches keep their identity."""
 
 
 def build_source(data: TextConfig, *, temporary_dir: Path, legacy: bool = False) -> DocumentSource:
@@ -40,7 +40,7 @@ def build_source(data: TextConfig, *, temporary_dir: Path, legacy: bool = False)
     Args:
         data: The data config.
         temporary_dir: Folder for files that are needed only while the corpus is read.
-        legacy: See `provenance.is_legacy`.
+        legacy: Select and split files as older versions did; see `provenance.is_legacy`.
     Raises:
         DataError: Local files are missing.
     """
@@ -112,7 +112,7 @@ def build_empty_split_error(data: TextConfig, split: str) -> DataError:
         if data.separator not in ("\n", r"\n"):
             hint += r" For one document per line, use 'data.separator=\n'."
     else:
-        hint = "Both splits need documents."
+        hint = "The training and validation splits each need at least one document."
     setting = f"data.files={data.files}" if isinstance(data, C4FilesConfig | FilesConfig) else f"data={data.name}"
     return DataError(f"{setting}: the {split} split has no document with text. {hint}")
 
@@ -134,10 +134,10 @@ def _select_optional_settings(data: TextConfig | TokenFilesConfig) -> dict[str, 
 
 
 def build_row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | None = None) -> dict[str, Any]:
-    """Build the manifest's sequence packing settings. Manifests of unpacked caches omit them.
+    """Build the manifest's sequence packing settings. A cache without sequence packing omits them.
 
     Args:
-        context_length: T, targets per row; None leaves it out of comparisons.
+        context_length: T, for rows of T + 1 tokens. If None, it is omitted and therefore not compared with the cache.
     """
     rows: dict[str, Any] = {"longest_document": data.longest_document}
     if context_length is not None:

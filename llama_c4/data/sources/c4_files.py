@@ -20,7 +20,7 @@ class C4Files:
     Args:
         train: Files of the training split, in reading order.
         validation: Files of the validation split, in reading order.
-        skipped: Reason why each other file is not read.
+        skipped: The files that are not read, with the reason for each.
     """
 
     def __init__(self, *, train: list[Path], validation: list[Path], skipped: dict[Path, str] | None = None) -> None:
@@ -33,20 +33,20 @@ class C4Files:
     def files(self, split: str) -> list[SourceFile] | None:
         return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._paths[split]]
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split in file and line order."""
-        yield from read_documents([(path.name, path) for path in self._paths[split]], reading, TextFormat())
+        yield from read_documents([(path.name, path) for path in self._paths[split]], read_progress, TextFormat())
 
 
 @translate_read_errors("data.files")
 def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> C4Files:
     """Find the files of both splits.
 
-    From a folder (or its subfolder `en`), only `c4-train.*-of-*.json.gz` and `c4-validation.*-of-*.json.gz` are used,
-    sorted by shard number. A glob selects the training files, in natural sort order. Validation files come from a
-    separate
-    glob or from the folder of the training files, and are never used for training. Unless `legacy` is set, other files
-    named as held-out data are skipped.
+    If `files` is a folder, only `c4-train.*-of-*.json.gz` and `c4-validation.*-of-*.json.gz` in it (or in its subfolder
+    `en`) are used, sorted by shard number. If it is a glob, it selects the training files, in natural sort order.
+    Validation files come from `validation_files` or from the folder of the training files, and are never used for
+    training. Other files that are named as held-out data are skipped, unless `legacy` is set (see
+    `provenance.is_legacy`).
 
     Raises:
         DataError: A split has no files, two files have the same shard number, or a file cannot be read.
@@ -73,7 +73,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
     if folder.is_dir():
         selection.skip_others(sorted(path for path in folder.glob("[!.]*") if path.is_file()), "in no split")
     if matches and not train:
-        raise DataError(f"data.files={files}: contains only validation files. Set data.files to the training files.")
+        raise DataError(f"data.files={files} contains only validation files. Set data.files to the training files.")
     if not train:
         raise DataError(f"data.files={files}: no training files found. Expected c4-train.*-of-*.json.gz or a glob.")
     if not validation:

@@ -32,13 +32,14 @@ class CustomCorpus:
         self._data = data
 
     def settings(self) -> dict[str, object]:
-        arguments = json.dumps(self._data.init_args, sort_keys=True)  # one string, so a removed argument differs too
+        # Stored as one string, so that removing an argument also counts as a changed setting.
+        arguments = json.dumps(self._data.init_args, sort_keys=True)
         return {"kind": "custom", "class_path": self._data.class_path, "init_args": arguments}
 
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
         corpus: Corpus = load_custom_class(self._data, Corpus, reserved={})()
-        yield from parse_documents(({"text": text} for text in corpus.texts(split)), split, reading)
+        yield from parse_documents(({"text": text} for text in corpus.texts(split)), split, read_progress)

@@ -21,12 +21,14 @@ _METADATA_FILE = re.compile(
 
 
 def find_metadata_files(names: Mapping[Path, str]) -> list[Path]:
-    """Return the documentation, metadata and scripts in a folder that has row files, a training split or a card.
+    """Return the documentation, metadata and scripts of a dataset folder.
 
-    In other folders, such as a collection of Markdown pages or source code, these files are part of the corpus.
+    A folder counts as a dataset if it has JSON, parquet or Arrow files, a training split, or a dataset card. For any
+    other folder, such as a collection of Markdown pages or source code, the result is empty, so these files remain in
+    the corpus.
     """
-    others = [name for path, name in names.items() if not _METADATA_FILE.fullmatch(path.name)]
-    is_dataset = any(has_row_suffix(name) or infer_split(name) == "train" for name in others)
+    data_names = [name for path, name in names.items() if not _METADATA_FILE.fullmatch(path.name)]
+    is_dataset = any(has_row_suffix(name) or infer_split(name) == "train" for name in data_names)
     cards = (_read_front_matter(path.parent) for path, name in names.items() if name == "README.md")
     is_dataset |= any(
         re.search(r"^(license|language|task_categories|dataset_info):", card, re.MULTILINE) for card in cards
@@ -80,8 +82,8 @@ def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = Tru
 
     Args:
         splits: Files of each declared split.
-        by_name: Accept split names such as `valid`, and remove files named as held-out data from the training split,
-            where a glob may have put them.
+        by_name: Accept aliases of split names, such as `valid`. Also remove files that are named as held-out data from
+            the training split, where a broad glob may have put them.
     """
     selection, remaining = FileSelection[File](), dict(splits)
     for split, files in ("train", selection.train), ("validation", selection.validation):
@@ -91,9 +93,9 @@ def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = Tru
     used = {*selection.train, *selection.validation}
     selection.skipped = {file: f"{name} split" for name in remaining for file in remaining[name] if file not in used}
     names = relative_names([file for name in splits for file in splits[name]])
-    named = {file: infer_split(names[file]) for file in selection.train}
-    held_out = {file: split for file, split in named.items() if split in ("validation", "test")}
-    if by_name and held_out and len(set(named.values())) > 1:
+    inferred_splits = {file: infer_split(names[file]) for file in selection.train}
+    held_out = {file: split for file, split in inferred_splits.items() if split in ("validation", "test")}
+    if by_name and held_out and len(set(inferred_splits.values())) > 1:
         selection.train = [file for file in selection.train if file not in held_out]
         selection.validation = selection.validation or [file for file in held_out if held_out[file] == "validation"]
         selection.skipped |= {file: f"{held_out[file]} split" for file in held_out if file not in selection.validation}

@@ -37,12 +37,11 @@ class SourceFile:
 class ReadSnapshot:
     """The files that a source had opened and the rows it had skipped when it yielded a document.
 
-    Documents share a snapshot until a file starts or ends or a row is skipped. When preparation stops early, the
-    manifest
-    can therefore list exactly the input of the cached documents, however far the reader was ahead.
+    Documents share a snapshot until a file starts or ends or a row is skipped. If preparation stops early, the manifest
+    uses the snapshot of the last cached document, so it omits input that the reader had only read ahead.
 
     Attributes:
-        skipped: File → reason → number of rows without usable text.
+        skipped: File → reason → number of rows (JSON or parquet records) without usable text.
     """
 
     skipped: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
@@ -132,34 +131,34 @@ class DocumentSource(Protocol):
         """List the files of a split in reading order; None if the source is not based on local files."""
         ...
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
-        """Yield the documents of a split in order, updating `reading`. Close the generator to stop early."""
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+        """Yield the documents of a split in order, updating `read_progress`. Close the generator to stop early."""
         ...
 
 
 def parse_documents(
-    rows: Iterable[Mapping[str, object]], split: str, reading: ReadProgress, *, text_field: str = "text"
+    rows: Iterable[Mapping[str, object]], split: str, read_progress: ReadProgress, *, text_field: str = "text"
 ) -> Iterator[Document]:
     """Yield the documents in parsed rows, skipping and counting rows without usable text."""
     for row in rows:
         try:
             text = extract_row_text(row, text_field)
         except SkippedRow as skipped:
-            reading.skip(split, skipped)
+            read_progress.skip(split, skipped)
             continue
-        yield reading.add_document(text)
-    reading.end_file(split)
+        yield read_progress.add_document(text)
+    read_progress.end_file(split)
 
 
 def select_split_documents(
-    documents: Iterator[Document], split: str, reading: ReadProgress, *, holdout_every: int
+    documents: Iterator[Document], split: str, read_progress: ReadProgress, *, holdout_every: int
 ) -> Iterator[Document]:
     """Yield the documents of one split, where validation gets the first of every `holdout_every` documents."""
     for index, document in enumerate(documents):
         if (index % holdout_every == 0) == (split == "validation"):
             yield document
         else:
-            reading.documents -= 1
+            read_progress.documents -= 1
 
 
 @dataclass
@@ -168,8 +167,9 @@ class ShuffleByteLimit:
 
     Attributes:
         limit: In bytes.
-        legacy_documents: Number of documents in an existing cache that records no limit. If the limit is exceeded among
-            them, the cache was built without a limit, so the limit is dropped.
+        legacy_documents: When extending a cache that records no limit, its number of documents. If the limit is
+            exceeded within these documents, an older version built the cache without a limit, so the limit is disabled
+            to reproduce its order.
         first_exceeded_at: Number of documents yielded when the limit was first exceeded; None if it never was.
     """
 
@@ -178,7 +178,7 @@ class ShuffleByteLimit:
     first_exceeded_at: int | None = None
 
     def is_exceeded(self, buffered_bytes: int, num_yielded: int) -> bool:
-        """Check whether the buffer must release a document, and record the first time that it must."""
+        """Check whether the buffer exceeds its limit, and record when that first happens."""
         if buffered_bytes > self.limit and self.first_exceeded_at is None:
             if num_yielded < self.legacy_documents:
                 self.limit = math.inf
@@ -192,12 +192,11 @@ def shuffle_documents(
 ) -> Iterator[Document]:
     """Shuffle a stream with a buffer of `buffer_size` documents; 0 keeps the order.
 
-    Once the buffer is full, each new document replaces a random document, which is yielded. Random documents are also
-    yielded while the buffer exceeds its byte limit, and the remainder is yielded in random order. The result depends
-    only
-    on the input order, the seed and the limit. Each yielded document carries the reader's latest snapshot, which covers
-    all
-    input consumed so far.
+    Once the buffer is full, each new document replaces a random document, which is yielded. While the buffer exceeds
+    its byte limit, more random documents are yielded. At the end of the input, the remaining documents are yielded in
+    random order. The result depends only on the input order, the seed and the limit.
+
+    Each yielded document carries the reader's latest snapshot, which covers all input consumed so far.
     """
     if buffer_size == 0:
         yield from documents

@@ -28,7 +28,7 @@ class HubCorpus:
     Args:
         data: The dataset's name, files and text field.
         sleep: Waits for the given number of seconds between retries.
-        legacy: See `provenance.is_legacy`.
+        legacy: Select files as older versions did; see `provenance.is_legacy`.
     Attributes:
         folder: The dataset's local folder; None if it is on the Hub.
     """
@@ -43,27 +43,28 @@ class HubCorpus:
     def settings(self) -> dict[str, object]:
         data = self._data
         names = ("dataset", "dataset_config", "dataset_files", "text_field", "holdout_every")
-        commit = {} if data.revision is None else {"revision": data.revision}  # unset matches any cached commit
+        # Without a revision, the key is omitted, so that the config matches a cache of any commit.
+        commit = {} if data.revision is None else {"revision": data.revision}
         return {"kind": "hub", **{name: getattr(data, name) for name in names}, **commit}
 
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split in file order. See `stream_rows` for errors."""
         data = self._data
         name = f"{data.dataset} ({data.dataset_config or 'default'}, {split}, revision {data.revision})"
         with contextlib.closing(stream_rows(lambda: self._open(split), name, self._sleep)) as rows:
-            documents = parse_documents(rows, split, reading, text_field=data.text_field)
+            documents = parse_documents(rows, split, read_progress, text_field=data.text_field)
             if data.holdout_every is None:
                 yield from documents
             else:
-                yield from select_split_documents(documents, split, reading, holdout_every=data.holdout_every)
+                yield from select_split_documents(documents, split, read_progress, holdout_every=data.holdout_every)
 
     @cached_property
     def selection(self) -> FileSelection[str]:
-        """The paths or URLs of each split. Skipped files of a local folder include those that `datasets` ignores."""
-        # A one-row stream gives the listing the same retries and error messages as reading.
+        """The paths or URLs of each split. For a local folder, files that `datasets` ignores are listed as skipped."""
+        # Wrap the file listing in a one-row stream, to reuse the retries and error messages of `stream_rows`.
         (splits,) = stream_rows(lambda: [self._load_builder().config.data_files], self._data.dataset, self._sleep)
         selection = self._select(splits)
         if self.folder is not None:
@@ -86,8 +87,8 @@ class HubCorpus:
 
         Args:
             split: `train` or `validation`.
-            text_bytes: Amount of text in the cache; None if the split was read to its end. A local copy can hold
-                terabytes, so files far beyond that amount are not hashed.
+            text_bytes: Bytes of text in the cache; None if the split was read to its end. A local dataset can hold
+                terabytes, so files far beyond the part that was read are not hashed.
         """
         if self.folder is None:
             return [{"name": name} for name in relative_names(self.selection.files(split)).values()]
@@ -115,13 +116,17 @@ class HubCorpus:
         )
 
     def _select(self, splits: Any) -> FileSelection[str]:
-        """Use the dataset's validation split, or else its last training file, unless `data.holdout_every` is set."""
+        """Choose the files of each split.
+
+        Validation uses the dataset's validation split if it has one, and otherwise its last training file. With
+        `data.holdout_every`, no validation files are chosen, because documents are held out from the training files.
+        """
         data = self._data
         declared = {str(split): list(files) for split, files in splits.items()}
         selection = select_declared(declared, by_name=data.split_by_name and not self._legacy)
         if not selection.train:
             raise DataError(
-                f"data.dataset={data.dataset}: has no training files (splits: {', '.join(declared)}). "
+                f"data.dataset={data.dataset} has no training files (splits: {', '.join(declared)}). "
                 "Select them with data.dataset_files=GLOB."
             )
         if data.holdout_every is not None:
@@ -129,7 +134,7 @@ class HubCorpus:
         elif not selection.validation:
             if len(selection.train) < 2:
                 raise DataError(
-                    f"data.dataset={data.dataset}: has no validation split and only one file. Hold out one document "
+                    f"data.dataset={data.dataset} has no validation split and only one file. Hold out one document "
                     "in a hundred with data.holdout_every=100."
                 )
             selection.validation = [selection.train.pop()]

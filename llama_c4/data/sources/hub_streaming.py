@@ -55,14 +55,14 @@ def _use_client(name: str) -> Iterator[Any]:
     library = importlib.import_module(name)
     importlib.import_module("huggingface_hub.utils.logging")  # installs its log handler
     with contextlib.ExitStack() as restore:
-        if name == "datasets":  # otherwise it multiplies each of our attempts by twenty
+        if name == "datasets":  # by default, `datasets` retries 20 times within each of our own retries
             for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
                 restore.callback(setattr, library.config, key, getattr(library.config, key))
                 setattr(library.config, key, 1)
-        retries = _RetryLogFilter()
+        retry_filter = _RetryLogFilter()
         for handler in logging.getLogger("huggingface_hub").handlers + logging.getLogger("datasets").handlers:
-            handler.addFilter(retries)
-            restore.callback(handler.removeFilter, retries)
+            handler.addFilter(retry_filter)
+            restore.callback(handler.removeFilter, retry_filter)
         yield library
 
 
@@ -95,7 +95,7 @@ class HubDataset:
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield each document of a split exactly once, in file order, resuming after network failures.
 
         Raises:
@@ -104,7 +104,7 @@ class HubDataset:
         with contextlib.closing(
             stream_rows(lambda: self._open(split), self._describe_split(split), self._sleep)
         ) as rows:
-            yield from parse_documents(rows, split, reading)
+            yield from parse_documents(rows, split, read_progress)
 
     def _describe_split(self, split: str) -> str:
         return f"{self._dataset} ({self._config}, {split}, revision {self._revision})"
@@ -174,8 +174,7 @@ class _StreamPosition:
         """Yield the rows that were not yielded yet.
 
         In some releases of `datasets`, a second resume silently restarts from the beginning. The first row after a
-        resume is
-        therefore compared with the bookmarked row, and on a mismatch the stream is reread from the beginning.
+        resume is therefore compared with the bookmarked row, and on a mismatch the stream is reread from the beginning.
         """
         bookmark, resumable, state = self._bookmark, hasattr(stream, "load_state_dict"), None
         if bookmark is not None:
@@ -205,8 +204,8 @@ _CONNECTION_ERRORS = {"ConnectionError", "ConnectError", "LocalEntryNotFoundErro
 def _is_transient(error: Exception) -> bool:
     """Check whether a retry may succeed, as after a refused or dropped connection, a timeout or a server error.
 
-    A busy server's 403 surfaces as a missing file, so that counts as transient too. Network clients raise subclasses of
-    OSError or plain Exception, whereas data errors and bugs raise ValueError and similar built-in types.
+    A missing file also counts as transient, because a 403 from a busy server is reported as one. Network clients raise
+    subclasses of OSError or plain Exception, whereas data errors and bugs raise ValueError and similar built-in types.
     """
     classes = type(error).__mro__
     if (

@@ -23,7 +23,7 @@ SKIP_REASONS = {
     "text_not_a_string": "with non-string text",
     "lone_surrogate": "with a lone surrogate",
 }
-"""Reason for skipping a row, as the manifest stores it → its description in messages."""
+"""Maps each reason for skipping a row, as the manifest stores it, to its description in messages."""
 _HINTS = {
     "not_utf8": "Convert the file to UTF-8 (iconv -f WINDOWS-1252 -t UTF-8)",
     "not_json": "Fix the file (data=files also reads plain text)",
@@ -39,7 +39,7 @@ class SkippedRow(ValueError):
 
     Attributes:
         kind: A key of `SKIP_REASONS`.
-        fields: The fields of an object that lacks the text field.
+        fields: If the row lacks the text field, the names of the fields that it has.
     """
 
     def __init__(self, kind: str, fields: Iterable[str] = ()) -> None:
@@ -182,21 +182,21 @@ def format_skip_counts(kinds: Mapping[str, int]) -> str:
 
 
 LONG_STRING_BYTES = 1 << 20
-# A bounded part of a string literal that does not end inside a character, an escape or a surrogate pair.
+# Matches a bounded chunk of a string literal. A chunk never ends inside a character, an escape or a surrogate pair.
 _CHUNK = re.compile(
     rb'(?:[^"\\]{1,256}[\x80-\xbf]{0,3}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,256}', re.DOTALL
 )
 
 
 def extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
-    """Replace long string literals with placeholders.
+    """Replace long string literals with placeholders, so that they need not be decoded into one large `str`.
 
     Returns:
         The shortened JSON, and the UTF-8 text of each placeholder. An invalid literal is reduced to its first invalid
         chunk, so the shortened JSON fails in the same way as the original.
     """
     parts, strings = list[bytes](), dict[str, bytes]()
-    copied = position = 0
+    copied_until = position = 0
     while start := source.find(b'"', position) + 1:
         end = start
         while chunk := _CHUNK.match(source, end):
@@ -213,9 +213,9 @@ def extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
                 replacement = chunk[0]
                 break
         strings[placeholder] = text.getvalue()
-        parts += [source[copied:start], replacement]
-        copied = end
-    return b"".join([*parts, source[copied:]]), strings
+        parts += [source[copied_until:start], replacement]
+        copied_until = end
+    return b"".join([*parts, source[copied_until:]]), strings
 
 
 def restore_long_strings(values: list[object], strings: dict[str, bytes]) -> None:

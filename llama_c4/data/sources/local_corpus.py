@@ -25,7 +25,7 @@ class FilesCorpus:
 
     Args:
         data: Location and format of the files.
-        legacy: See `provenance.is_legacy`.
+        legacy: Select and split files as older versions did; see `provenance.is_legacy`.
     """
 
     def __init__(self, data: FilesConfig, *, legacy: bool = False) -> None:
@@ -40,21 +40,21 @@ class FilesCorpus:
     def files(self, split: str) -> list[SourceFile] | None:
         return [SourceFile(name, path.stat().st_size, path=path) for name, path in self._list_named_files(split)]
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split, reading the files in natural sort order."""
-        documents = read_documents(self._list_named_files(split), reading, self._format)
+        documents = read_documents(self._list_named_files(split), read_progress, self._format)
         if self.selection.validation:
             yield from documents
         elif self._data.holdout_fraction is None:
-            yield from select_split_documents(documents, split, reading, holdout_every=self._data.holdout_every)
+            yield from select_split_documents(documents, split, read_progress, holdout_every=self._data.holdout_every)
         else:
-            for text, seen in documents:
+            for text, snapshot in documents:
                 end = character_start(text, int(len(text) * (1 - self._data.holdout_fraction)))
-                yield Document(text[:end] if split == "train" else text[end:], seen)
+                yield Document(text[:end] if split == "train" else text[end:], snapshot)
 
     @cached_property
     def selection(self) -> FileSelection[Path]:
-        """The files of each split. Without validation files, part of the training files is held out."""
+        """The files of each split. If there are no validation files, both splits are drawn from the training files."""
         data, validation = self._data, FileSelection[Path]()
         if data.validation_files is not None:
             validation = self._select("data.validation_files", data.validation_files, held_out=None)
@@ -67,32 +67,34 @@ class FilesCorpus:
             selection.replace_validation(validation.validation)
         if not selection.train:
             raise DataError(
-                f"data.files={data.files}: has no training split, only validation or test files or other splits. "
+                f"data.files={data.files} has no training split, only validation or test files or other splits. "
                 "Set data.files to the training files or their folder."
             )
         if selection.validation and data.holdout_fraction is not None:
             raise DataError(
-                f"data.holdout_fraction={data.holdout_fraction}: has no effect because {selection.validation[0]} is "
-                "validation data. Remove the setting, or select only training files."
+                f"data.holdout_fraction={data.holdout_fraction}: no holdout is needed, because "
+                f"{selection.validation[0]} is validation data. Remove the setting, or select only training files."
             )
         for path in (*selection.train, *selection.validation):
             check_file(path, self._format)
         return selection
 
     def _select(self, key: str, location: str, held_out: set[Path] | None) -> FileSelection[Path]:
-        """Sort the files of one setting into splits.
+        """Assign the files that one setting selects to splits.
 
         Args:
-            key, location: The setting and its value.
-            held_out: Resolved paths to leave out; None if the setting selects validation data.
+            key: `data.files` or `data.validation_files`, for messages.
+            location: The value of that setting.
+            held_out: For `data.files`, the resolved paths of the validation files, which are excluded. None for
+                `data.validation_files`.
         """
         files, folder = find_files(location), Path(location).expanduser()
         if not files:
             raise DataError(f"{key}={location}: no files found. Expected a non-empty folder, a file or a glob.")
         names = {path: name for path, name in relative_names(files).items() if path.resolve() not in (held_out or ())}
-        has_layout = self._by_name and folder.is_dir()
-        declared = (read_saved_splits(folder) or read_card_splits(folder)) if has_layout else None
-        metadata_files = dict.fromkeys(find_metadata_files(names) if has_layout else [], "side file")
+        may_be_dataset_folder = self._by_name and folder.is_dir()
+        declared = (read_saved_splits(folder) or read_card_splits(folder)) if may_be_dataset_folder else None
+        metadata_files = dict.fromkeys(find_metadata_files(names) if may_be_dataset_folder else [], "side file")
         names = {path: name for path, name in names.items() if path not in metadata_files}
         if declared:
             selection = select_declared(declared)
@@ -106,7 +108,7 @@ class FilesCorpus:
         else:
             selection = FileSelection(train=list(names))
         if held_out is None and not selection.validation:
-            raise DataError(f"{key}={location}: has no validation split. Select the files with a glob.")
+            raise DataError(f"{key}={location} has no validation split. Select the files with a glob.")
         selection.skip_others(metadata_files, "side file")
         selection.skip_others(names, "in no split")
         return selection

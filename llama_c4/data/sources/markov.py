@@ -21,7 +21,8 @@ from llama_c4.config.schema import MarkovConfig
 from llama_c4.data.cache import Tokens
 
 CHUNK_TOKENS = 1 << 16
-_TABLE, _STREAMS = 0, {"train": 1, "validation": 2}
+# Seed keys that separate the random streams of the transition table and of the two splits.
+_TABLE_SEED_KEY, _SPLIT_SEED_KEYS = 0, {"train": 1, "validation": 2}
 
 
 class MarkovChain:
@@ -32,7 +33,7 @@ class MarkovChain:
         successors: m, at most V.
         seed: Determines the permutation, the offsets, their probabilities, and the sampled streams.
     Attributes:
-        successors: [V, m], the tokens that may follow each token; row v, column j with probability `probabilities[j]`.
+        successors: [V, m]. Token v is followed by `successors[v, j]` with probability `probabilities[j]`.
         probabilities: p, [m], drawn uniformly from the simplex.
         entropy_rate: H(p) in nats per token.
         entropy_std: Standard deviation of -ln p of one step, in nats.
@@ -41,10 +42,10 @@ class MarkovChain:
     def __init__(self, *, vocab_size: int, successors: int, seed: int) -> None:
         if successors > vocab_size:
             raise DataError(
-                f"data.successors={successors}: exceeds model.vocab_size={vocab_size}. "
+                f"data.successors={successors} exceeds model.vocab_size={vocab_size}. "
                 f"Set data.successors to at most {vocab_size}."
             )
-        rng = np.random.default_rng(np.random.SeedSequence([seed, _TABLE]))
+        rng = np.random.default_rng(np.random.SeedSequence([seed, _TABLE_SEED_KEY]))
         self._seed = seed
         self._token_at: NDArray[np.int64] = rng.permutation(vocab_size)  # position → token
         candidates = rng.permutation(vocab_size)
@@ -60,11 +61,13 @@ class MarkovChain:
 
         The streams of the two splits are independent and start in the stationary distribution.
         """
-        seed_sequence = np.random.SeedSequence([self._seed, _STREAMS[split]])
+        seed_sequence = np.random.SeedSequence([self._seed, _SPLIT_SEED_KEYS[split]])
         vocab_size = len(self._token_at)
         position = int(np.random.default_rng(seed_sequence).integers(vocab_size))
         for start in range(0, num_tokens, CHUNK_TOKENS):
-            rng = np.random.default_rng(np.random.SeedSequence([self._seed, _STREAMS[split], start // CHUNK_TOKENS]))
+            rng = np.random.default_rng(
+                np.random.SeedSequence([self._seed, _SPLIT_SEED_KEYS[split], start // CHUNK_TOKENS])
+            )
             step_indices = np.searchsorted(self._thresholds, rng.random(CHUNK_TOKENS), side="right")
             positions = (position + np.cumsum(self._steps[step_indices])) % vocab_size
             position = int(positions[-1])

@@ -26,9 +26,9 @@ def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *
     Args:
         path: The file, for error messages.
         lines: Its lines, including their line endings.
-        separator: The value of `data.separator`. A special token such as `<|endoftext|>` matches anywhere. Other
-            text, such as `---`, also occurs in prose and therefore matches only a whole line.
-        legacy: Match every separator only against whole lines.
+        separator: The value of `data.separator`. A special token such as `<|endoftext|>` matches anywhere in a line.
+            Any other separator, such as `---`, could occur in prose and therefore matches only a whole line.
+        legacy: Match every separator only against whole lines, as older versions did.
     """
     if separator is None:
         yield _normalize(path, utf8.concatenate(lines))
@@ -38,11 +38,11 @@ def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *
         yield from filter(None, (_normalize(path, part) for line in lines for part in line.split(b"\r")))
     else:
         marker = b"" if separator in _BLANK_LINE else separator.encode()
-        lines = _isolate(lines, marker) if _SPECIAL_TOKEN.fullmatch(separator) else lines
+        lines = _isolate_marker(lines, marker) if _SPECIAL_TOKEN.fullmatch(separator) else lines
         yield from _split_at_lines(path, lines, marker)
 
 
-def _isolate(lines: Iterator[bytes], marker: bytes) -> Iterator[bytes]:
+def _isolate_marker(lines: Iterator[bytes], marker: bytes) -> Iterator[bytes]:
     """Yield every occurrence of the marker as a separate line."""
     for line in (part for block in lines for part in block.splitlines(keepends=True)):  # a lone CR ends a line too
         start = 0
@@ -66,7 +66,7 @@ def _normalize(path: Path, text: bytes) -> bytes:
         utf8.validate(text)
     except UnicodeDecodeError as error:
         raise DataError(
-            f"{path}: is not UTF-8 (byte {error.start:,} is 0x{text[error.start]:02X}). Convert it: "
+            f"{path}: the file is not UTF-8 (byte {error.start:,} is 0x{text[error.start]:02X}). Convert it: "
             "iconv -f WINDOWS-1252 -t UTF-8"
         ) from None
     return text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").rstrip()

@@ -19,7 +19,7 @@ from llama_c4.data.preparation.shards import translate_write_errors
 from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 
-_Cut = Callable[[str, int], Iterator[str]]
+_Splitter = Callable[[str, int], Iterator[str]]
 _SENTENCE_END = re.compile(r"(?<=[.!?;]) ")
 
 
@@ -52,7 +52,7 @@ class SampleCorpus:
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         path = self._temporary_dir / f"c4-{split}.00000-of-00001.json.gz"
         texts = (
             text for speech in self._read_speeches(split) for text in pack_paragraphs(speech, self._document_bytes)
@@ -61,7 +61,7 @@ class SampleCorpus:
             self._temporary_dir.mkdir(parents=True, exist_ok=True)
             with path.open("wb") as raw, gzip.GzipFile("", "wb", compresslevel=1, fileobj=raw, mtime=0) as file:
                 file.writelines(json.dumps({"text": text}, ensure_ascii=False).encode() + b"\n" for text in texts)
-        yield from C4Files(train=[path], validation=[path]).documents(split, reading)
+        yield from C4Files(train=[path], validation=[path]).documents(split, read_progress)
 
     def _read_speeches(self, split: str) -> Iterator[str]:
         for index, path in enumerate(_find_speech_files(), start=1):
@@ -83,7 +83,8 @@ def _find_speech_files() -> list[Path]:
 def pack_paragraphs(text: str, document_bytes: int) -> Iterator[str]:
     """Cut a text into documents of at most `document_bytes` UTF-8 bytes, with as many paragraphs as fit in each.
 
-    A paragraph that is too long is cut between sentences, a sentence between words, a word between characters.
+    A paragraph that is too long is cut between sentences. Likewise, a long sentence is cut between words, and a long
+    word between characters.
     """
     paragraphs = [" ".join(p.split()) for p in re.split(r"\n\s*\n", text)]
     yield from _pack([p for p in paragraphs if p], "\n\n", document_bytes, _split_into_sentences)
@@ -99,12 +100,14 @@ def _split_into_words(sentence: str, limit: int) -> Iterator[str]:
 
 def _split_into_characters(word: str, limit: int) -> Iterator[str]:
     if limit < 4:
-        raise DataError(f"data.document_bytes={limit}: expected at least 4, the size of a character (typical: 2000).")
+        raise DataError(
+            f"data.document_bytes={limit}: expected at least 4, the longest UTF-8 character (typical: 2000)."
+        )
     yield from _pack(list(word), "", limit, lambda character, _: iter(character))
 
 
-def _pack(parts: list[str], separator: str, limit: int, cut: _Cut) -> Iterator[str]:
-    """Join parts up to `limit` bytes. `cut` splits any single part that exceeds the limit."""
+def _pack(parts: list[str], separator: str, limit: int, split_long_part: _Splitter) -> Iterator[str]:
+    """Join parts up to `limit` bytes. `split_long_part` splits any single part that exceeds the limit."""
     pending: list[str] = []
     pending_bytes = 0
     for part in parts:
@@ -113,7 +116,7 @@ def _pack(parts: list[str], separator: str, limit: int, cut: _Cut) -> Iterator[s
             yield separator.join(pending)
             pending, pending_bytes = [], 0
         if size > limit:
-            *full_parts, part = cut(part, limit)
+            *full_parts, part = split_long_part(part, limit)
             yield from full_parts
             size = len(part.encode())
         pending_bytes += size + (len(separator) if pending else 0)

@@ -22,7 +22,7 @@ _DELIMITERS = re.compile(r"[-._ =0-9]+")
 
 @dataclass
 class FileSelection(Generic[File]):
-    """The files of each split in reading order, and the reason why each other file is skipped."""
+    """The files of each split in reading order, and the skipped files with the reason for each."""
 
     train: list[File] = field(default_factory=list)
     validation: list[File] = field(default_factory=list)
@@ -33,14 +33,14 @@ class FileSelection(Generic[File]):
         return self.train if split == "train" else self.validation or self.train
 
     def replace_validation(self, files: Sequence[File]) -> None:
-        """Validate on `files`, and skip the other files that are named as validation data."""
+        """Use `files` for validation, and mark the previous validation files as skipped."""
         self.skipped |= dict.fromkeys(self.validation, "unused validation split")
         self.validation = list(files)
         for file in files:
             self.skipped.pop(file, None)
 
     def skip_others(self, files: Iterable[File], reason: str) -> None:
-        """Record the files that are neither used nor already skipped."""
+        """Mark files as skipped, unless they belong to a split or are already skipped."""
         assigned = {*self.train, *self.validation, *self.skipped}
         self.skipped |= {file: reason for file in files if file not in assigned}
 
@@ -53,8 +53,9 @@ class FileSelection(Generic[File]):
 def infer_split(name: str) -> str | None:
     """Return the split that a relative path is named after: `train`, `validation`, `test` or None.
 
-    A component that is only a keyword outranks one that contains a keyword, so `train/blood_test.txt` is training
-    data. Among equals the last keyword wins, so `training_data/wiki.valid.txt` is validation data.
+    A path component that consists only of a keyword takes precedence over a component that merely contains one, so
+    `train/blood_test.txt` is training data. Otherwise the last keyword wins, so `training_data/wiki.valid.txt` is
+    validation data.
     """
     exact, partial = None, None
     for component in PurePath(name.lower()).parts:
@@ -95,26 +96,28 @@ def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
 def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[File]:
     """Assign files to splits by name. Test files are skipped.
 
-    Files without a split name are training data, unless most files have one and both training and held-out files
-    exist: an `input.txt` next to `train.txt` and `val.txt` usually contains the validation text.
+    A file without a split keyword in its name is normally training data. It is skipped if the corpus is already split,
+    meaning that at least half of the files have a keyword and there are both training and held-out files. For example,
+    an `input.txt` next to `train.txt` and `val.txt` usually contains the validation text.
 
     Args:
         names: Relative name of each file, in reading order.
-        explicit: Whether a file name or glob chose the files. If all belong to one split, they are then trained on.
+        explicit: Whether the user selected the files by name or glob. If so, and if their names all indicate the same
+            split, they are all used for training.
     """
     splits = {file: infer_split(name) for file, name in names.items()}
     splits |= _match_counterparts({file: name for file, name in names.items() if splits[file] is None})
     if explicit and len(set(splits.values())) == 1:
         return FileSelection(train=list(names))
-    named = [split for split in splits.values() if split is not None]
+    inferred_splits = [split for split in splits.values() if split is not None]
     # A keyword is deliberate if it is a whole name (val.txt) or has a counterpart (wiki.train.txt, wiki.valid.txt).
     deliberate = {*_match_counterparts(names), *(file for file, name in names.items() if _is_bare_keyword(name))}
     has_training_split = any(splits[file] == "train" for file in deliberate)
-    is_presplit = has_training_split and len(set(named)) > 1 and 2 * len(named) >= len(names)
-    are_rare = 10 * len(named) < len(names)
+    is_presplit = has_training_split and len(set(inferred_splits)) > 1 and 2 * len(inferred_splits) >= len(names)
+    keywords_are_rare = 10 * len(inferred_splits) < len(names)
     selection = FileSelection[File]()
     for file, split in splits.items():
-        if split in ("validation", "test") and are_rare and file not in deliberate:
+        if split in ("validation", "test") and keywords_are_rare and file not in deliberate:
             selection.skipped[file] = AMBIGUOUS  # Val_Kilmer.txt must not become the whole validation split
         elif split == "validation":
             selection.validation.append(file)

@@ -1,7 +1,8 @@
 """Read texts from local files: plain or compressed text, JSON, parquet and Arrow.
 
-The format is detected from the first bytes. Gzip, zstd, xz and bzip2 are decompressed, and parquet, Arrow and JSON are
-read as rows. A byte-order mark selects UTF-8, UTF-16 or UTF-32. Any other file must be valid UTF-8.
+The format is detected from the first bytes. Gzip, zstd, xz and bzip2 are decompressed. Parquet, Arrow and JSON files
+are read as rows (records with a text field). A byte-order mark selects UTF-8, UTF-16 or UTF-32. Any other file must be
+valid UTF-8.
 """
 
 from __future__ import annotations
@@ -61,9 +62,9 @@ class TextFormat:
 
     Attributes:
         field: The field of a row that contains the text.
-        plain: Read a file without rows as plain text. Otherwise its lines count as invalid rows.
-        separator: See `plain_text.split_documents`.
-        legacy: See `plain_text.split_documents`.
+        plain: Read a file that is not JSON, parquet or Arrow as plain text. If False, its lines are invalid rows.
+        separator: Separates the documents of a plain text file; see `plain_text.split_documents`.
+        legacy: Match the separator only against whole lines, as older versions did.
     """
 
     field: str = "text"
@@ -105,7 +106,10 @@ def find_files(location: str) -> list[Path]:
 
 
 def _is_file(path: Path) -> bool:
-    """Raise DataError for an inaccessible path, for which `Path.is_file` returns False since Python 3.14."""
+    """Check whether a path is a regular file, and raise DataError if it is inaccessible.
+
+    Since Python 3.14, `Path.is_file` returns False for an inaccessible path, which would silently skip the file.
+    """
     with translate_read_errors(path):
         try:
             return stat.S_ISREG(path.stat().st_mode)
@@ -128,21 +132,25 @@ def check_file(path: Path, text_format: TextFormat) -> None:
     with translate_read_errors(path), path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     if text_format.plain and strip_compression_suffix(path.name).endswith((".csv", ".tsv")):
-        raise DataError(f"{path}: is a table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}")
+        raise DataError(
+            f"{path}: the file is a CSV or TSV table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}"
+        )
     if path.suffix == ".bin" and b"\0" in head and not _detect_container(head):
-        raise DataError(f"{path}: is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}")
+        raise DataError(
+            f"{path}: the file is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}"
+        )
     if not _detect_container(head):
         _check_head(path, head, text_format)
 
 
 def read_documents(
-    files: Sequence[tuple[str, Path]], reading: ReadProgress, text_format: TextFormat
+    files: Sequence[tuple[str, Path]], read_progress: ReadProgress, text_format: TextFormat
 ) -> Generator[Document, None, None]:
     """Yield the documents of files, in order.
 
     Args:
         files: The name to record and the path of each file.
-        reading: Progress to update.
+        read_progress: Progress to update.
         text_format: Options for extracting the documents.
     Raises:
         DataError: A file is unreadable, truncated, corrupt or in an unknown encoding, or has too many rows without
@@ -152,21 +160,21 @@ def read_documents(
     finished_bytes = 0
     for name, path in files:
         with translate_read_errors(path), path.open("rb") as raw:
-            reading.snapshot = reading.snapshot.with_opened_file(SourceFile(name, path.stat().st_size))
+            read_progress.snapshot = read_progress.snapshot.with_opened_file(SourceFile(name, path.stat().st_size))
             file = _HashedFile(raw)
             for value in _read_values(path, file, text_format):
-                reading.fraction = (finished_bytes + file.num_bytes) / total_bytes
+                read_progress.fraction = (finished_bytes + file.num_bytes) / total_bytes
                 try:
                     text = value if isinstance(value, bytes) else extract_value_text(value, text_format.field)
                 except SkippedRow as row:
-                    reading.skip(name, row)
+                    read_progress.skip(name, row)
                     continue
-                yield reading.add_document(text)
-            reading.end_file(name)
+                yield read_progress.add_document(text)
+            read_progress.end_file(name)
             file.read_up_to(None)
-        reading.snapshot = reading.snapshot.with_finished_file(file.hexdigest())
+        read_progress.snapshot = read_progress.snapshot.with_finished_file(file.hexdigest())
         finished_bytes += file.num_bytes
-    reading.fraction = 1.0
+    read_progress.fraction = 1.0
 
 
 class _HashedFile(io.RawIOBase):
@@ -213,7 +221,7 @@ def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
     if problem is None and b"\0" in head and json.detect_encoding(head[:4]) == "utf-8":
         problem = "neither text nor a known archive"
     if problem is not None:
-        raise DataError(f"{path}: is {problem}{_GLOB_HINT}")
+        raise DataError(f"{path}: the file is {problem}{_GLOB_HINT}")
 
 
 def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iterator[object]:
@@ -228,18 +236,18 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
         _check_head(path, head, text_format)
     stream = io.BufferedReader(_decompress(file, container), _LINE_BUFFER_BYTES)
     if container and not stream.peek(1):
-        raise DataError(f"{path}: is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
+        raise DataError(f"{path}: the file is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
     lines = _read_utf8_lines(path, stream)
-    first = next((line for line in lines if text_format.plain or line.strip()), b"")
-    if text_format.plain and not _has_rows(path, first):
+    first_line = next((line for line in lines if text_format.plain or line.strip()), b"")
+    if text_format.plain and not _has_rows(path, first_line):
         yield from split_documents(
-            path, itertools.chain([first], lines), text_format.separator, legacy=text_format.legacy
+            path, itertools.chain([first_line], lines), text_format.separator, legacy=text_format.legacy
         )
-    elif first.lstrip()[:1] == b"[" or first.strip() == b"{":  # one value over many lines
-        values = parse_line(concatenate(itertools.chain([first], lines)))
+    elif first_line.lstrip()[:1] == b"[" or first_line.strip() == b"{":  # one value over many lines
+        values = parse_line(concatenate(itertools.chain([first_line], lines)))
         yield from values[0] if len(values) == 1 and isinstance(values[0], list) else values
     else:
-        for line in itertools.chain([first], lines):
+        for line in itertools.chain([first_line], lines):
             if line.strip():
                 yield from parse_line(line)
 
@@ -266,7 +274,7 @@ def _read_utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[byt
         stream.read(3)
     if encoding.startswith("utf-8"):
         if b"\0" in head:
-            raise DataError(f"{path}: contains neither text nor rows")
+            raise DataError(f"{path}: the file contains binary data; expected text, JSON, parquet or Arrow.")
         yield from _assemble_lines(partial(stream.readline, _LINE_BUFFER_BYTES))
         return
     try:
@@ -277,19 +285,19 @@ def _read_utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[byt
 
 
 def _assemble_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
-    """Assemble lines from bounded reads; an unbounded `readline` holds a long line twice."""
+    """Assemble lines from reads of bounded size, because an unbounded `readline` keeps two copies of a long line."""
 
-    def fragments(fragment: bytes) -> Iterator[bytes]:
+    def iter_fragments(fragment: bytes) -> Iterator[bytes]:
         yield fragment
         while not fragment.endswith(b"\n") and (fragment := read_fragment()):
             yield fragment
 
     while first := read_fragment():
-        yield first if first.endswith(b"\n") else concatenate(fragments(first))
+        yield first if first.endswith(b"\n") else concatenate(iter_fragments(first))
 
 
-def _has_rows(path: Path, first: bytes) -> bool:
-    return has_row_suffix(path.name) or _JSON_START.match(first) is not None
+def _has_rows(path: Path, first_line: bytes) -> bool:
+    return has_row_suffix(path.name) or _JSON_START.match(first_line) is not None
 
 
 def has_row_suffix(name: str) -> bool:
@@ -333,13 +341,13 @@ def _read_table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) 
         for batch, fraction in _read_record_batches(path, kind, text_field):
             names = batch.schema.names
             if names.count(text_field) > 1:
-                raise DataError(f"{path}: has several columns named {text_field}. Keep only one.")
+                raise DataError(f"{path}: the file has several columns named {text_field}. Keep only one.")
             if text_field in names:
                 yield from batch.select([text_field]).to_pylist()
             else:
                 yield from itertools.repeat(SkippedRow("missing_text", names), batch.num_rows)
             file.read_up_to(int(size * fraction))
     except UnicodeDecodeError as error:
-        raise DataError(f"{path}: contains text that is not UTF-8 ({error}). Convert it to UTF-8.") from None
+        raise DataError(f"{path}: the file contains text that is not UTF-8 ({error}). Convert it to UTF-8.") from None
     except pyarrow.ArrowException as error:
         raise DataError(_format_corrupt_archive(path, error)) from error

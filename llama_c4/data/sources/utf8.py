@@ -1,4 +1,7 @@
-"""Process long UTF-8 texts in chunks. A single emoji makes a Python `str` take four bytes per character."""
+"""Process long UTF-8 texts in chunks, to save memory.
+
+A single emoji makes a Python `str` take four bytes for every character.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def validate(text: bytes) -> None:
 
 
 def concatenate(parts: Iterable[bytes]) -> bytes:
-    """Join byte strings without keeping all parts in memory, as `bytes.join` does."""
+    """Join byte strings one at a time. Unlike `bytes.join`, this does not keep all parts in memory."""
     buffer = io.BytesIO()
     buffer.writelines(parts)
     return buffer.getvalue()

@@ -29,15 +29,15 @@ def stream_text(tokenizer: tokenizers.Tokenizer, ids: Iterable[int], prompt: Seq
     join = " ".join if tokenizer.decoder is None else tokenizer.decoder.decode
     has_byte_fallback = join(["<0x41>"]) == "A"
 
-    def read(source: Iterable[int]) -> Iterator[list[str]]:
+    def group_tokens(source: Iterable[int]) -> Iterator[list[str]]:
         special = {index for index, token in tokenizer.get_added_tokens_decoder().items() if token.special}
         tokens = filter(None, (tokenizer.id_to_token(index) for index in source if index not in special))
         return _repair_bytes(tokens) if has_byte_fallback else ([token] for token in tokens)
 
-    context = [token for group in read(prompt) for token in group]
+    context = [token for group in group_tokens(prompt) for token in group]
     pending: list[str] = []
     text = ""
-    for group in read(ids):
+    for group in group_tokens(ids):
         pending += group
         text = join(context + pending)[len(join(context)) if context else 0 :]
         if text and not text.endswith(REPLACEMENT):

@@ -1,4 +1,7 @@
-"""Encode documents: word by word with a cache where that is exact, otherwise with the `tokenizers` library."""
+"""Encode documents into token ids.
+
+A cache of encoded words is used if it gives exactly the same ids; otherwise the `tokenizers` library encodes the text.
+"""
 
 from __future__ import annotations
 
@@ -98,12 +101,12 @@ class DocumentEncoder:
         Raises:
             DataError: An id is outside the vocabulary, or a document contains an EOS.
         """
-        short = iter(self.encode_texts([text.decode() for text in texts if len(text) <= PIECE_LENGTH]))
+        short_text_ids = iter(self.encode_texts([text.decode() for text in texts if len(text) <= PIECE_LENGTH]))
         settings, buffer, ends = self._settings, io.BytesIO(), list[int]()
         eos = np.uint16(settings.eos_id).tobytes()
         for text in texts:
             if len(text) <= PIECE_LENGTH:
-                buffer.write(next(short))
+                buffer.write(next(short_text_ids))
             else:
                 pieces, encode = self._cut_document(text)
                 buffer.writelines(encode([piece])[0] for piece in pieces)
@@ -112,12 +115,12 @@ class DocumentEncoder:
         tokens = np.frombuffer(buffer.getvalue(), np.uint16)
         if tokens.size and int(tokens.max()) >= settings.vocab_size:
             raise DataError(
-                f"data.tokenizer={settings.name}: produced id {tokens.max()}, but has {settings.vocab_size} entries"
+                f"data.tokenizer={settings.name} produced id {tokens.max()}, but has {settings.vocab_size} entries"
             )
         parts = np.array_split(tokens, 1 + len(tokens) // MAX_PIECE_LENGTH)  # bounds the size of the mask
         if sum(np.count_nonzero(part == settings.eos_id) for part in parts) != len(texts):
             raise DataError(
-                f"data.tokenizer={settings.name}: produced {settings.eos_token!r} inside a document. "
+                f"data.tokenizer={settings.name} produced {settings.eos_token!r} inside a document. "
                 f"{AMBIGUOUS_EOS_HINT}"
             )
         return tokens, np.array(ends, np.int64)
@@ -136,7 +139,7 @@ class DocumentEncoder:
         return ids
 
     def needs_forced_cuts(self, text: bytes) -> bool:
-        """Check whether a document has a stretch without safe cuts that is too long to encode at once."""
+        """Check whether a document has a section that is too long to encode at once and has no safe boundary."""
         return any(isinstance(piece, ForcedPiece) for piece in self._cut_document(text)[0])
 
     def _cut_document(self, text: bytes) -> tuple[Iterator[str], Callable[[list[str]], list[bytes]]]:
@@ -162,7 +165,7 @@ class DocumentEncoder:
 
     def _encode(self, library: tokenizers.Tokenizer, texts: Sequence[Any], **options: bool) -> list[list[int]]:
         try:
-            with _single_threaded():
+            with _disable_thread_pool():
                 encodings = library.encode_batch_fast(texts, add_special_tokens=False, **options)
         except Exception as error:  # the library raises bare Exception
             raise DataError(
@@ -184,8 +187,11 @@ class DocumentEncoder:
 
 
 @contextmanager
-def _single_threaded() -> Iterator[None]:
-    """Disable the thread pool of `tokenizers`: we parallelize over processes, and a used pool makes forks hang."""
+def _disable_thread_pool() -> Iterator[None]:
+    """Disable the thread pool of `tokenizers`.
+
+    Encoding is already parallelized over processes, and a process that forks after using the pool can hang.
+    """
     name = "TOKENIZERS_PARALLELISM"  # the library has no other switch
     os.putenv(name, "false")  # bypasses os.environ, which therefore keeps the caller's value
     try:

@@ -1,7 +1,7 @@
 """Tokenize documents in order with a pool of worker processes.
 
-Workers are fresh interpreters with private pipes. A fork would hang once `tokenizers` has used its threads, and workers
-that share pipes would outlive a killed parent.
+Each worker is a fresh interpreter with its own pipes. A forked worker would hang if `tokenizers` had already used its
+threads, and workers that share pipes would keep running after the parent is killed.
 """
 
 from __future__ import annotations
@@ -142,11 +142,11 @@ class _Worker:
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         # A separate process group, so that Ctrl-C reaches only the parent, which then shuts the pool down.
-        code = (
+        bootstrap_script = (
             f"import sys; sys.path[:] = {sys.path!r}; from llama_c4.data.tokenization.encode_worker import main; main()"
         )
         self._process = subprocess.Popen(
-            [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0
+            [sys.executable, "-c", bootstrap_script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0
         )
         self._send(tokenizer.encoder_settings)
 
@@ -172,7 +172,7 @@ class _Worker:
 
     def _describe_exit(self) -> str:
         return (
-            f"a tokenizer process exited with status {self._process.wait()} (-9 means killed, often out of memory). "
+            f"a tokenizer process exited with status {self._process.wait()} (-9 often means out of memory). "
             "Run the same command again, perhaps with fewer data.prepare_processes."
         )
 
@@ -218,14 +218,19 @@ def batch_documents(documents: Iterator[Document]) -> Iterator[list[Document]]:
 
 
 def warn_of_forced_cuts(
-    documents: Iterator[Document], tokenizer: Tokenizer, split: str, reading: ReadProgress, warn: Callable[[str], None]
+    documents: Iterator[Document],
+    tokenizer: Tokenizer,
+    split: str,
+    read_progress: ReadProgress,
+    warn: Callable[[str], None],
 ) -> Iterator[Document]:
-    """Pass documents through, and warn about each document that cannot be cut at word boundaries."""
+    """Pass documents through, and warn if a document is so long that it must be cut where this may change its ids."""
     for document in documents:
         if len(document.text) > MAX_PIECE_LENGTH and tokenizer.encoder.needs_forced_cuts(document.text):
-            file = reading.snapshot.files[-1].name if reading.snapshot.files else f"the {split} split"
+            file = read_progress.snapshot.files[-1].name if read_progress.snapshot.files else f"the {split} split"
             warn(
-                f"{file}: document {reading.documents} of {split} has over {MAX_PIECE_LENGTH:,} characters without a "
-                "known token boundary. It is encoded in pieces, so ids next to a cut may differ from the tokenizer's."
+                f"{file}: document {read_progress.documents} of {split} has over {MAX_PIECE_LENGTH:,} characters "
+                "without a known token boundary. It is encoded in pieces, so the ids next to a cut may differ from "
+                "those of the uncut text."
             )
         yield document

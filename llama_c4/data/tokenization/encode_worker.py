@@ -1,7 +1,7 @@
 """The worker process of `EncoderPool`, which tokenizes documents until its stdin closes.
 
 It reads pickles from stdin (the encoder settings, then batches of documents) and writes one response per batch to
-stdout. Stdin closes however the parent dies, so a worker outlives its parent by at most one batch.
+stdout. Stdin closes even if the parent is killed, so a worker outlives its parent by at most one batch.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Cut long texts at safe boundaries, where encoding the pieces gives the same ids as encoding the entire text.
 
-The `tokenizers` library needs about 125 times the size of its input in memory. A safe boundary is between a visible
-ASCII character and a space. The normalizers listed below never join or remove those two characters, or turn the first
-into whitespace. The listed pre-tokenizers split there regardless of context, and models encode one word at a time. Only
-an added token could span the boundary, and that is visible from its content.
+The `tokenizers` library needs about 125 times the size of its input in memory. A safe boundary lies between a visible
+ASCII character and a space. The normalizers listed below never merge or remove these two characters, and never turn the
+visible character into whitespace. The listed pre-tokenizers always split there, and tokenizer models encode one word at
+a time. Only an added token could span the boundary, so the added tokens are checked too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ PIECE_LENGTH = 1 << 18
 MAX_PIECE_LENGTH = 1 << 23
 """Maximum number of characters per piece, which needs about 1 GB of memory to encode."""
 FORCED_PIECE_LENGTH = 1 << 16
-"""Characters per piece in a longer stretch without boundaries. Ids at these cuts may differ from the library's."""
+"""Characters per piece if a long section has no safe boundary. Ids next to these cuts may differ from the uncut text.
+"""
 WHITESPACE = "\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 """Unicode whitespace, for a character class. Python's own class also includes U+001C to U+001F."""
 
@@ -72,22 +73,24 @@ def find_boundary_pattern(settings: Mapping[str, Any]) -> re.Pattern[str] | None
         first is not None
         and _splits_words(first)
         and {splitter["type"] for splitter in splitters} <= _WORD_SPLITTERS | _FINER_SPLITTERS
-        and all(_is_local(part, first["type"]) for part in _flatten(settings.get("normalizer"), "normalizers"))
+        and all(
+            _is_local(component, first["type"]) for component in _flatten(settings.get("normalizer"), "normalizers")
+        )
         and not any(map(_may_span_boundary, settings.get("added_tokens") or []))
     )
     return _BOUNDARY if is_exact else None
 
 
-def _flatten(part: Mapping[str, Any] | None, children_key: str) -> list[Mapping[str, Any]]:
+def _flatten(component: Mapping[str, Any] | None, children_key: str) -> list[Mapping[str, Any]]:
     """Flatten a possibly nested `Sequence` of normalizers or pre-tokenizers into a list."""
-    if part is None:
+    if component is None:
         return []
-    if not isinstance(part, Mapping) or "type" not in part:
+    if not isinstance(component, Mapping) or "type" not in component:
         return [{"type": "unknown"}]  # the library reports the error later
     return (
-        [leaf for child in part[children_key] for leaf in _flatten(child, children_key)]
-        if part["type"] == "Sequence"
-        else [part]
+        [leaf for child in component[children_key] for leaf in _flatten(child, children_key)]
+        if component["type"] == "Sequence"
+        else [component]
     )
 
 
@@ -96,6 +99,7 @@ def _splits_words(splitter: Mapping[str, Any]) -> bool:
 
 
 def _is_local(normalizer: Mapping[str, Any], first_splitter: str) -> bool:
+    """Check whether a normalizer gives the same result for the pieces of a text as for the entire text."""
     if normalizer["type"] == "Strip":
         return not normalizer["strip_left"]
     if normalizer["type"] != "Replace":

@@ -29,7 +29,7 @@ from llama_c4.data.tokenization.tokenizer_json import (
     remove_added_tokens,
 )
 
-MAX_UNKNOWN = 0.1
+MAX_UNKNOWN_FRACTION = 0.1
 """Maximum fraction of unknown tokens in a split. English text has a few per thousand, code a few per hundred."""
 
 UNUSED_PREFIX = "<unused"
@@ -43,17 +43,18 @@ class Tokenizer:
         data: The bytes of the tokenizer.json.
         eos_token: The token appended to every document.
         name: The tokenizer's name in messages.
-        whole: False reproduces the ids of caches that were prepared without added tokens; see `is_whole`.
+        whole: Use the whole tokenizer, including its added tokens. False reproduces the ids of caches built by older
+            versions, which ignored the added tokens.
     Attributes:
         data: The tokenizer.json in UTF-8 without a byte-order mark.
-        fingerprint: Hex SHA-256 of `data`. Only this distinguishes two tokenizers of equal size.
+        fingerprint: Hex SHA-256 of `data`, which distinguishes tokenizers with the same vocabulary size.
         vocab_size: V, including added tokens.
         eos_id: The id of `eos_token`.
         num_unused: Number of filler entries; see `train_tokenizer`.
         unknown_id: The id of the unknown token; None if there is none.
         may_lose_text: Whether characters outside the vocabulary are silently dropped.
-        is_whole: Whether non-special added tokens are matched in text, and a Unigram model's special pieces are not.
-            None if the tokenizer has neither. Caches without `whole` in their manifest apply neither rule.
+        is_whole: The value of `whole`, or None if it makes no difference for this tokenizer. If True, non-special added
+            tokens are matched in text, and the special pieces of a Unigram model are not.
         encoder: Encodes documents in this process.
         encoder_settings: The settings to build the same encoder in another process.
     Raises:
@@ -100,7 +101,7 @@ class Tokenizer:
         try:
             text.encode()
         except UnicodeEncodeError as error:
-            raise DataError(f"{text!r}: is not valid text ({error.reason}). Enter it in UTF-8.") from None
+            raise DataError(f"{text!r} is not valid text ({error.reason}). Enter it in UTF-8.") from None
         return np.frombuffer(self.encoder.encode_texts([text])[0], np.uint16).tolist()
 
     def decode(self, tokens: Sequence[int] | Tokens) -> str:
@@ -115,22 +116,22 @@ class Tokenizer:
         """Raise DataError unless the model's vocabulary size equals the tokenizer's."""
         if self.vocab_size != vocab_size:
             raise DataError(
-                f"data.tokenizer={self.name}: has {self.vocab_size} entries, but model.vocab_size={vocab_size}. "
+                f"data.tokenizer={self.name} has {self.vocab_size} entries, but model.vocab_size={vocab_size}. "
                 f"Set model.vocab_size={self.vocab_size} or choose another tokenizer."
             )
 
-    def check_unknown(self, unknown: int, *, tokens: int) -> None:
-        """Raise DataError if the fraction of unknown tokens exceeds `MAX_UNKNOWN`."""
-        if unknown > MAX_UNKNOWN * tokens:
+    def check_unknown(self, num_unknown: int, *, tokens: int) -> None:
+        """Raise DataError if the fraction of unknown tokens exceeds `MAX_UNKNOWN_FRACTION`."""
+        if num_unknown > MAX_UNKNOWN_FRACTION * tokens:
             raise DataError(
-                f"data.tokenizer={self.name}: {unknown / tokens:.0%} of the first {tokens:,} tokens are unknown, so "
-                "their text is lost. Choose a tokenizer for this language, or train one with data.tokenizer=train."
+                f"data.tokenizer={self.name}: {num_unknown / tokens:.0%} of the first {tokens:,} tokens are unknown, "
+                "so their text is lost. Choose a tokenizer for this language, or train one with data.tokenizer=train."
             )
 
     def _check_eos_text_stays_text(self) -> None:
         for text in (self.eos_token, f"a{self.eos_token}b", f"a {self.eos_token} b"):
             if self.eos_id in np.frombuffer(self.encoder.encode_texts([text])[0], np.uint16):
-                raise DataError(f"data.tokenizer={self.name}: encodes the text {text!r} as EOS. {AMBIGUOUS_EOS_HINT}")
+                raise DataError(f"data.tokenizer={self.name} encodes the text {text!r} as EOS. {AMBIGUOUS_EOS_HINT}")
 
 
 def read_tokenizer(path: Path, *, eos_token: str, whole: bool = True) -> Tokenizer:
@@ -158,7 +159,7 @@ def load_cached_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str 
     fingerprint = compute_file_fingerprint(file, expected=record["fingerprint"])
     if fingerprint != record["fingerprint"]:
         problem = "is missing" if fingerprint is None else f"has sha256 {fingerprint}, expected {record['fingerprint']}"
-        raise DataError(f"{file}: {problem}. The cache is corrupt. Delete its folder and prepare it again.")
+        raise DataError(f"{file}: the file {problem}. The cache is corrupt. Delete its folder and prepare it again.")
     whole = record.get("whole", False)
     return Tokenizer(file.read_bytes(), eos_token=record["eos_token"], name=name or str(file), whole=whole)
 
@@ -187,17 +188,16 @@ def train_tokenizer(texts: Iterable[str], *, vocab_size: int, eos_token: str) ->
     """Train a byte-level BPE with exactly `vocab_size` entries: the EOS, the 256 bytes, and the learned merges.
 
     If the text yields too few merges, the vocabulary is padded with special tokens that encoding never produces. The
-    same
-    texts give byte-identical JSON on any machine.
+    same texts give byte-identical JSON on any machine.
 
     Raises:
         DataError: `vocab_size` is too small for the byte alphabet or too large for uint16.
     """
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
-    smallest = len(alphabet) + 1
-    if not smallest <= vocab_size <= MAX_VOCAB_SIZE:
+    min_size = len(alphabet) + 1
+    if not min_size <= vocab_size <= MAX_VOCAB_SIZE:
         raise DataError(
-            f"model.vocab_size={vocab_size}: a byte-level tokenizer has {smallest} (bytes and EOS) to {MAX_VOCAB_SIZE} "
+            f"model.vocab_size={vocab_size}: a byte-level tokenizer has {min_size} (bytes and EOS) to {MAX_VOCAB_SIZE} "
             "entries. Choose a size in that range, or set data.tokenizer to a tokenizer.json."
         )
     tokenizer = tokenizers.Tokenizer(models.BPE())

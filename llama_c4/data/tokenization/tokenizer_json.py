@@ -12,6 +12,7 @@ MAX_VOCAB_SIZE = 1 << 16
 """Ids are stored as uint16."""
 
 Settings = Mapping[str, Any]
+"""A parsed tokenizer.json."""
 
 # GPT-2's byte-to-character map, without the 13 bytes that never occur in UTF-8. Visible bytes map to themselves, and
 # the other 68 to U+0100 and up.
@@ -60,15 +61,15 @@ def read_vocabulary(settings: Settings, name: str) -> dict[str, int]:
     pairs = (*pieces.items(), *vocabulary.items())
     if not all(isinstance(entry, str) and type(index) is int and index >= 0 for entry, index in pairs):
         raise DataError(format_unreadable_error(name, "its vocabulary does not map tokens to ids"))
-    largest = max(vocabulary.values(), default=-1)
-    if len(vocabulary) > MAX_VOCAB_SIZE or largest >= MAX_VOCAB_SIZE:
+    max_id = max(vocabulary.values(), default=-1)
+    if len(vocabulary) > MAX_VOCAB_SIZE or max_id >= MAX_VOCAB_SIZE:
         raise DataError(
-            f"data.tokenizer={name}: {len(vocabulary)} entries with ids up to {largest}, but ids are stored as uint16 "
+            f"data.tokenizer={name}: {len(vocabulary)} entries with ids up to {max_id}, but ids are stored as uint16 "
             f"(at most {MAX_VOCAB_SIZE - 1}). Choose a tokenizer with at most {MAX_VOCAB_SIZE} entries."
         )
-    if largest >= len(vocabulary):
+    if max_id >= len(vocabulary):
         raise DataError(
-            f"data.tokenizer={name}: ids up to {largest} with {len(vocabulary)} entries; ids must be 0 … V - 1"
+            f"data.tokenizer={name}: ids up to {max_id} with {len(vocabulary)} entries; ids must be 0 … V - 1"
         )
     return vocabulary
 
@@ -92,7 +93,7 @@ def find_unknown_id(settings: Settings) -> int | None:
 
 
 def may_lose_text(settings: Settings) -> bool:
-    """Check whether characters can be dropped silently: a BPE with neither all bytes nor an unknown token."""
+    """Check whether encoding can silently drop characters, as a BPE does without byte tokens or an unknown token."""
     model = settings["model"]
     if detect_model_type(settings) != "BPE" or model.get("unk_token") is not None:
         return False
@@ -110,8 +111,7 @@ def adapt_for_plain_text(settings: Settings, *, eos_token: str) -> dict[str, Any
     """Remove the template, truncation and padding, and keep special tokens from being matched in text.
 
     As in SentencePiece, the special pieces of a Unigram model are excluded from segmentation; otherwise text that
-    spells a
-    special piece would be encoded as that piece. The EOS is always treated as special.
+    spells a special piece would be encoded as that piece. The EOS is always treated as special.
     """
     added = [
         {**token, "special": token.get("special") or token["content"] == eos_token}

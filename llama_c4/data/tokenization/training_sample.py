@@ -17,39 +17,39 @@ SAMPLE_BYTES = 100_000_000
 LONG_DOCUMENT_BYTES = 1 << 23
 """Documents up to this size are always used in full."""
 DISTINCT_WORD_BYTES = 6_000_000
-"""Limit on the distinct words taken from long documents. Without spaces, nearly every word is distinct."""
+"""Maximum total bytes of distinct words from long documents. In text without spaces, nearly every word is distinct."""
 
 _PIECE_LENGTH = 1 << 14
 # The byte-level pre-tokenizer splits here too, so these cuts do not change the word counts.
 _BOUNDARY = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
-# Approximates the pre-tokenizer's words. Their length is capped because merging takes quadratic time in it.
+# Approximates the pre-tokenizer's words. BPE training is quadratic in word length, so the length is capped.
 _MAX_WORD_LENGTH = 1024
 _WORD = re.compile("|".join(f"{kind}{{1,{_MAX_WORD_LENGTH}}}" for kind in (r" ?[^\W\d]", r" ?\d", r" ?[^\w\s]", r"\s")))
 
 
 def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, None, None]:
-    """Yield the start of a corpus in pieces, then close it to free its memory before the trainer computes merges."""
-    remaining, words, word_bytes = SAMPLE_BYTES, set[str](), 0
+    """Yield the start of a corpus in pieces. Then close `documents`, to free memory before the merges are computed."""
+    remaining_bytes, words, word_bytes = SAMPLE_BYTES, set[str](), 0
     with closing(documents):
         for text, _ in documents:
             for piece in cut(decode_chunks(text), _BOUNDARY, _PIECE_LENGTH):
                 if len(text) <= LONG_DOCUMENT_BYTES:
-                    remaining -= len(piece.encode())
+                    remaining_bytes -= len(piece.encode())
                     yield piece
                     continue
                 for part, part_words in _split_long_words(piece):
                     yield part
-                    remaining -= len(part.encode())
+                    remaining_bytes -= len(part.encode())
                     word_bytes += sum(len(word.encode()) for word in part_words - words)
                     words |= part_words
-                    if remaining <= 0 or word_bytes >= DISTINCT_WORD_BYTES:
+                    if remaining_bytes <= 0 or word_bytes >= DISTINCT_WORD_BYTES:
                         return
-            if remaining <= 0:
+            if remaining_bytes <= 0:
                 return
 
 
 def _split_long_words(piece: str) -> Iterator[tuple[str, set[str]]]:
-    """Yield a piece with its distinct words; word by word if one of them reaches the length cap."""
+    """Yield (piece, its distinct words). If a word reaches the length cap, yield each word as a separate piece."""
     words = _WORD.findall(piece)
     if max(map(len, words), default=0) < _MAX_WORD_LENGTH:
         yield piece, set(words)

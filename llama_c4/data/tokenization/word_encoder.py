@@ -35,11 +35,11 @@ from llama_c4.data.tokenization.tokenizer_json import (
 _METASPACE = "▁"
 
 MAX_WORDS = 1 << 17
-"""Capacity of the word cache (tens of MB). Frequent words appear early, so nothing is evicted."""
+"""Capacity of the word cache (tens of MB). There is no eviction, because frequent words are cached early."""
 MAX_WORD_LENGTH = 64
 """Longer words rarely recur and are not cached."""
 PIECE_LENGTH = 1 << 20
-"""Characters that are split into words at once, which bounds the memory for a huge document."""
+"""Number of characters that are split into words at a time, which bounds the memory for a huge document."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class WordRule:
 
     Attributes:
         normalizes: Whether splitting also normalizes the words, so that the library must not do it again.
-        piece_bytes: UTF-8 bytes of input per token id, [V]. Used to divide the ids of a batch among its words.
+        piece_bytes: Input bytes that each token id stands for, [V]. Used to assign the ids of a batch to its words.
         prefix: The string that the tokenizer prepends to a text.
         always_prefixed: Whether the prefix is added even if the text already starts with it.
         space: The replacement for a space in normalized text.
@@ -140,7 +140,7 @@ class WordEncoder:
         token_ends = np.cumsum(self._rule.piece_bytes[ids])
         word_ends = np.cumsum([len(word.encode()) for word in words])
         last_tokens = np.searchsorted(token_ends, word_ends)
-        assert np.array_equal(token_ends[last_tokens], word_ends), "the ids of a word do not spell it"
+        assert np.array_equal(token_ends[last_tokens], word_ends), "a token crosses a word boundary"
         data = ids.astype(np.uint16).tobytes()
         ends = (2 * (last_tokens + 1)).tolist()
         return {word: data[start:end] for word, start, end in zip(words, [0, *ends], ends, strict=False)}
@@ -167,8 +167,8 @@ class _WordCache(dict[str, bytes]):
 def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
     """Build the rule for a tokenizer.json; None if word-level encoding may not be exact."""
     model = settings["model"]
-    variants = ("dropout", "ignore_merges", "continuing_subword_prefix", "end_of_word_suffix")
-    if detect_model_type(settings) != "BPE" or any(model.get(key) for key in variants):
+    unsupported_options = ("dropout", "ignore_merges", "continuing_subword_prefix", "end_of_word_suffix")
+    if detect_model_type(settings) != "BPE" or any(model.get(key) for key in unsupported_options):
         return None
     added = [token["content"] for token in list_non_special_tokens(settings)]
     if _is_sentencepiece(settings):
@@ -199,7 +199,7 @@ def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
 
 
 def _select_minimal_tokens(tokens: Iterable[str]) -> tuple[str, ...]:
-    """Select the tokens that contain no other token. A text with any of the tokens contains one of these."""
+    """Drop each token that contains another token. A text that has a dropped token also has a remaining one."""
     minimal: list[str] = []
     for token in sorted(tokens, key=len):
         if not any(other in token for other in minimal):
@@ -232,7 +232,10 @@ _SENTENCEPIECE_FORMS = [
 
 
 def _is_sentencepiece(settings: Mapping[str, Any]) -> bool:
-    """Check for Llama's layout. Byte fallback rules out unknown tokens, which could fuse across a word boundary."""
+    """Check whether a tokenizer is a SentencePiece BPE like Llama's.
+
+    Byte fallback is required, because otherwise unknown tokens could be fused across a word boundary.
+    """
     model = settings["model"]
     return (
         (settings.get("normalizer"), settings.get("pre_tokenizer")) in _SENTENCEPIECE_FORMS
@@ -243,7 +246,7 @@ def _is_sentencepiece(settings: Mapping[str, Any]) -> bool:
 
 
 def _is_byte_level(settings: Mapping[str, Any]) -> bool:
-    """Check for GPT-2's layout, or GPT-NeoX's with NFC, with every UTF-8 byte in the vocabulary."""
+    """Check whether a tokenizer is a byte-level BPE like GPT-2's or GPT-NeoX's (NFC), with all UTF-8 bytes."""
     pre_tokenizer = settings.get("pre_tokenizer") or {}
     return (
         settings.get("normalizer") in (None, {"type": "NFC"})

@@ -1,6 +1,6 @@
 """Read and validate the WANDB_* environment variables.
 
-They are read where a run starts, not where it is composed, so variables that a job script exports take effect.
+The variables are read when a run starts, not when its config is composed, so that a job script can export them.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def read_tags() -> tuple[str, ...]:
 
 
 def read_sweep_parameters() -> dict[str, Any]:
-    """Read the point that the agent has assigned to this process. Raises ConfigError if its file is unreadable."""
+    """Read the hyperparameters that `wandb agent` assigned to this run. Raises ConfigError if they are unreadable."""
     if (path := read_variable("sweep_file")) is None:
         return {}
     try:
@@ -86,5 +86,5 @@ def read_sweep_parameters() -> dict[str, Any]:
 
 
 def build_process_environment() -> dict[str, str]:
-    """Return the W&B process's environment, without the variables that its arguments have already resolved."""
+    """Return the environment for the W&B subprocess, without `VARIABLES`, which its arguments already reflect."""
     return {name: value for name, value in os.environ.items() if name not in VARIABLES.values()}

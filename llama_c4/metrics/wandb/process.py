@@ -1,7 +1,7 @@
-"""The subprocess that logs to Weights & Biases, started and fed by `sink.py`. The only importer of wandb.
+"""The subprocess that logs to Weights & Biases, started and fed by `sink.py`. No other module imports wandb.
 
-In the training process, wandb would patch stdout, raise from `log` once its service dies, block for minutes on an
-unresponsive network, and delay interpreter exit.
+If wandb ran in the training process, it would patch stdout, raise from `log` once its service dies, block for minutes
+on an unresponsive network, and delay interpreter exit.
 
 Stdin receives JSON lines: the run's arguments, then records {"step": …, "values": {…}}, then {"exit_code": …}. If stdin
 closes without an exit code, the run was killed. Stdout receives one JSON line, {"done": true} or {"failed": "reason"}.
@@ -32,7 +32,7 @@ PRIVATE_SETTINGS = {
     "x_disable_meta": True,
     "x_disable_stats": True,
 }
-"""Applied only if the installed wandb supports them: they change between releases, and unknown settings raise."""
+"""Private wandb settings. They change between releases, so each is applied only if the installed wandb has it."""
 PER_LAYER_METRIC = re.compile(r"consensus/.+/|dynamics/.+/.+/")
 """Matches per-tensor and per-layer metrics, for which W&B should not create charts automatically."""
 
@@ -63,31 +63,31 @@ def start_run(arguments: Mapping[str, Any]) -> Any:
 def serve(lines: queue.Queue[str | None]) -> None:
     """Log every line to one run until the input ends."""
     run = start_run(json.loads(lines.get() or ""))
-    defined = {"global_step"}
+    defined_metrics = {"global_step"}
     exit_code = KILLED_EXIT_CODE
     while (line := lines.get()) is not None:
         item = json.loads(line)
         if "exit_code" in item:
             exit_code = item["exit_code"]
         else:
-            for name in item["values"].keys() - defined:
+            for name in item["values"].keys() - defined_metrics:
                 run.define_metric(name, step_metric="global_step", hidden=bool(PER_LAYER_METRIC.match(name)))
-                defined.add(name)
+                defined_metrics.add(name)
             run.log(item["values"], step=item["step"], commit=True)
     run.finish(exit_code=exit_code)
 
 
-def clean_up_and_exit(temporary: str, code: int) -> NoReturn:
+def clean_up_and_exit(temporary_dir: str, exit_code: int) -> NoReturn:
     """Remove the temporary folder and exit, skipping wandb's exit hooks: they wait for a service that may be gone."""
-    shutil.rmtree(temporary, ignore_errors=True)
-    os._exit(code)
+    shutil.rmtree(temporary_dir, ignore_errors=True)
+    os._exit(exit_code)
 
 
-def drain(lines: queue.Queue[str | None], temporary: str) -> None:
-    """Queue stdin continuously, so that the run never blocks on W&B. At its end, start the shutdown timer."""
+def drain(lines: queue.Queue[str | None], temporary_dir: str) -> None:
+    """Move stdin into a queue, so that training never blocks on W&B. When stdin closes, start the shutdown timer."""
     for line in sys.stdin:
         lines.put(line)
-    watchdog = threading.Timer(SHUTDOWN_SECONDS, clean_up_and_exit, args=(temporary, 1))
+    watchdog = threading.Timer(SHUTDOWN_SECONDS, clean_up_and_exit, args=(temporary_dir, 1))
     watchdog.daemon = True
     watchdog.start()
     lines.put(None)
@@ -99,9 +99,9 @@ def main() -> None:
     for descriptor in (1, 2):  # discard wandb's output
         os.dup2(null, descriptor)
     # wandb removes its temporary folders only in exit hooks. The name is short because it is part of a socket path.
-    temporary = tempfile.tempdir = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="wb")
+    temporary_dir = tempfile.tempdir = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="wb")
     lines: queue.Queue[str | None] = queue.Queue()
-    threading.Thread(target=drain, args=(lines, temporary), daemon=True).start()
+    threading.Thread(target=drain, args=(lines, temporary_dir), daemon=True).start()
     outcome: dict[str, Any] = {"done": True}
     try:
         serve(lines)
@@ -113,7 +113,7 @@ def main() -> None:
     try:
         print(json.dumps(outcome), file=result_pipe, flush=True)
     finally:  # the pipe is broken if the run was killed
-        clean_up_and_exit(temporary, 0)
+        clean_up_and_exit(temporary_dir, 0)
 
 
 if __name__ == "__main__":

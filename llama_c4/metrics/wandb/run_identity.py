@@ -1,7 +1,8 @@
 """Choose the W&B run that a run folder logs to, and store the choice in wandb.json.
 
-Explicit settings take precedence over WANDB_* variables, which take precedence over stored values and defaults.
-The exception is the address (entity, project, id): variables do not move a resumed run, and a sweep agent always wins.
+Explicit settings take precedence over WANDB_* variables, which take precedence over stored values and defaults. The
+entity, project and id have two exceptions. WANDB_* variables cannot change them for a resumed run. Under a W&B sweep
+agent, the agent's values override both the settings and the stored values.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class WandbRun:
     Attributes:
         mode: online, offline, or enabled for W&B's own default (online, unless `wandb offline` was run).
         name: Display name; None uses the run folder's name.
-        parameters: The point that the sweep's agent assigned.
+        parameters: The hyperparameters assigned by the W&B sweep agent.
     """
 
     id: str
@@ -55,7 +56,7 @@ class WandbRun:
 
 
 def resolve_mode(settings: WandbConfig, stored: WandbRun | None = None) -> str:
-    """Return off, or a mode of `WandbRun`."""
+    """Return the W&B mode: off, online, offline or enabled (see `WandbRun.mode`)."""
     if settings.mode not in ("auto", "enabled"):
         return settings.mode
     if mode := read_mode():
@@ -82,11 +83,12 @@ def apply_settings(run: WandbRun, settings: WandbConfig) -> WandbRun:
 
 
 def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone: bool) -> WandbRun | None:
-    """Choose the W&B run for an attempt, or None if W&B is off. Writes nothing.
+    """Choose the W&B run to log to when a run starts or resumes, or return None if W&B is off. Writes nothing.
 
     Args:
-        run_id: The run folder's own id.
-        standalone: Whether this is the command's only run. Other runs use WANDB_RUN_ID only as a prefix.
+        run_id: The id of the run folder, which is the default W&B id.
+        standalone: Whether this is the only run that the command starts. If not, WANDB_RUN_ID is used only as a prefix
+            of the id.
     Raises:
         ConfigError: A variable is invalid.
         CheckpointError: wandb.json is corrupt.
@@ -96,8 +98,8 @@ def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone
         return None
     run = apply_settings(replace(stored, mode=mode) if stored else WandbRun(id=run_id, mode=mode), settings)
     requested_id = read_variable("id")
-    owns_id = standalone and not (requested_id and _is_taken(requested_id, run_dir))
-    if owns_id and (sweep_id := read_variable("sweep_id")):
+    can_use_requested_id = standalone and not (requested_id and _is_taken(requested_id, run_dir))
+    if can_use_requested_id and (sweep_id := read_variable("sweep_id")):
         return replace(
             run,
             id=requested_id or run.id,
@@ -107,7 +109,11 @@ def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone
             parameters=read_sweep_parameters(),
         )
     if stored is None:
-        return replace(run, id=requested_id if owns_id else f"{requested_id}-{run_id}") if requested_id else run
+        return (
+            replace(run, id=requested_id if can_use_requested_id else f"{requested_id}-{run_id}")
+            if requested_id
+            else run
+        )
     if stored.sweep_id:
         return replace(run, project=stored.project, entity=stored.entity)
     return replace(run, project=settings.project or stored.project, entity=settings.entity or stored.entity)
@@ -136,13 +142,16 @@ def read_run(run_dir: Path) -> WandbRun | None:
 
 
 def load_run(run_dir: Path, *, run_id: str) -> WandbRun | None:
-    """Return the W&B run of earlier attempts, even if an older release wrote no wandb.json."""
+    """Return the W&B run that this folder logged to before, or None.
+
+    Older versions wrote no wandb.json. For their folders, the run is reconstructed from the saved config.
+    """
     if (stored := read_run(run_dir)) or not any(run_dir.glob(f"wandb/*run-*-{run_id}")):
         return stored
     saved = load_config(run_dir).logging.wandb
     if saved.mode not in ("online", "offline"):
         return None
-    entity = saved.entity or read_variable("entity")  # those releases left an unset entity to W&B
+    entity = saved.entity or read_variable("entity")  # older versions let W&B read WANDB_ENTITY
     return WandbRun(id=run_id, mode=saved.mode, project=saved.project or DEFAULT_PROJECT, entity=entity)
 
 
@@ -154,21 +163,22 @@ def save_run(run_dir: Path, run: WandbRun) -> None:
 def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]) -> dict[str, Any]:
     """Build the arguments of `process.start_run`.
 
-    The sweep's parameters keep their names in the logged config, because W&B's search reads them from there. A group
-    choice such as model=20m would replace the group's settings, so those move to `model_config`.
+    Sweep parameters are logged under their own names, because the W&B sweep controller reads them from the logged
+    config. A Hydra group choice such as model=20m would overwrite the `model` section, so that section is logged as
+    `model_config`.
     """
-    arguments, logged = asdict(run), copy.deepcopy(dict(config))
+    arguments, logged_config = asdict(run), copy.deepcopy(dict(config))
     for key, value in arguments.pop("parameters").items():
         if key in config and isinstance(value, dict):
             for nested_key, nested_value in flatten_keys(value).items():
-                set_dotted(logged[key], nested_key, nested_value)
+                set_dotted(logged_config[key], nested_key, nested_value)
             continue
         if key in config:
-            logged[f"{key}_config"] = logged[key]
-        logged[key] = value
+            logged_config[f"{key}_config"] = logged_config[key]
+        logged_config[key] = value
     return arguments | {
         "mode": None if run.mode == "enabled" else run.mode,
         "name": run.name or run_dir.resolve().name,
         "dir": str(Path(read_variable("dir") or run_dir).expanduser().resolve()),
-        "config": logged,
+        "config": logged_config,
     }

@@ -4,9 +4,9 @@ A missing, slow, unreachable or killed W&B must not affect training. The run wri
 first error disables the sink with one warning. `metrics.jsonl` has every record, and `rebuild_wandb` uploads it as a
 complete W&B run.
 
-All attempts of a run share one W&B id, and W&B drops records at steps that it has already passed. Each record therefore
-has a unique, increasing step, and a record that is recomputed after a kill gets its original step. Each offline attempt
-writes a separate `offline-run-*` folder, and `wandb sync` merges them.
+Each resume of a run starts a new attempt, and all attempts share one W&B id. W&B drops records at steps that it has
+already passed. Each record therefore has a unique, increasing step, and a record that is recomputed after a resume gets
+its original step. Each offline attempt writes a separate `offline-run-*` folder, and `wandb sync` merges them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _READ_BYTES = 65_536
 class WandbSink:
     """Sends records to W&B. Never raises, and blocks only for a few seconds in `close`.
 
-    Keys are "<kind>/<field>"; `global_step` is the update.
+    Keys are "<kind>/<field>"; `global_step` is the update (optimizer step).
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class WandbSink:
         """
         self._run_dir = run_dir
         self._is_new = is_new
-        self._is_sweep_point = run.sweep_id is not None
+        self._is_sweep_trial = run.sweep_id is not None
         self._count_records = count_records
         self._message = message
         self._close_seconds = close_seconds
@@ -81,7 +81,7 @@ class WandbSink:
             self._disable(f"its process cannot be started ({error.strerror})")
 
     def backfill(self) -> None:
-        """Send the records of earlier attempts to a W&B run that starts in the middle of training."""
+        """Send the records of earlier attempts if this W&B run is new, as when W&B is first enabled on resume."""
         if self._pipe is not None and self._is_new:
             for number, record in enumerate(read_history(self._run_dir), start=1):
                 self._pipe.put(build_log_item(record, number))
@@ -97,7 +97,7 @@ class WandbSink:
         if self._pipe is None:
             return
         self._pipe.put({"exit_code": exit_code})
-        if self._is_sweep_point and exit_code == 0:  # the search needs this loss to choose its next point
+        if self._is_sweep_trial and exit_code == 0:  # the sweep needs this loss to choose its next trial
             self._close_seconds = max(self._close_seconds, wandb_process.SHUTDOWN_SECONDS)
         self._pipe.finish(self._close_seconds)
         self._check_process()
@@ -170,12 +170,12 @@ class WandbPipe:
 
     def poll_error(self) -> str | None:
         """Return the reason why W&B cannot accept more records, or None."""
-        code = self._process.poll()  # poll first: if it has exited, its report is already in the pipe
+        exit_code = self._process.poll()  # poll first: if it has exited, its report is already in the pipe
         if self.result is None:
             self._read_result()
         if self.result is not None:
             return self.result.get("failed")
-        return self._pipe_error if code is None else f"its process exited with code {code}"
+        return self._pipe_error if exit_code is None else f"its process exited with code {exit_code}"
 
     def _read_result(self) -> None:
         try:
@@ -215,12 +215,12 @@ def rebuild_wandb(
     """Upload a run folder's records as one complete W&B run, regardless of what was logged during training.
 
     The id gets the suffix "-rebuilt", because W&B rejects steps that a run already has. The new run belongs to no
-    sweep.
-    Settings that the run's config leaves unset come from the environment, then from wandb.json.
+    sweep. Settings that the run's config leaves unset come from the environment, then from wandb.json.
 
     Args:
         mode: online, or offline to write a folder for `wandb sync`.
-        study: Statistics of the run's recipe across all runs being rebuilt, logged as the last record.
+        study: Statistics over the runs being rebuilt that share this run's recipe (its config apart from the seeds).
+            Logged as the last record.
     Returns:
         The id of the W&B run.
     Raises:
@@ -230,7 +230,7 @@ def rebuild_wandb(
     """
     records = read_history(run_dir)
     settings = load_config(run_dir / "config.yaml").logging.wandb
-    if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # defaults, as earlier releases stored them
+    if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # older versions saved these as defaults
         settings = dataclasses.replace(cast("Any", settings), project=None)
     run = apply_settings(read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode), settings)
     run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
@@ -246,9 +246,9 @@ def upload_records(
     Raises:
         TrainingError: W&B is not installed, or failed.
     """
-    # W&B would silently leave its files in /tmp.
+    # If the run folder is not writable, W&B would silently write its files to /tmp.
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
-        raise TrainingError(f"{run_dir}: is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
+        raise TrainingError(f"{run_dir} is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
     pipe = WandbPipe(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
     for number, record in enumerate(records, start=1):
         pipe.put(build_log_item(record, number))
@@ -263,10 +263,11 @@ def upload_records(
 def build_log_item(record: Record, record_number: int) -> dict[str, Any]:
     """Build the subprocess's input for a record: its step and its scalars, named KIND/FIELD.
 
+    The step is update + record_number, so it increases with every record. It also exceeds the steps logged by older
+    versions, which used only the update. If the record has no `update` field, W&B assigns the next step.
+
     Args:
-        record_number: 1-based index of the record in the run. The step is update + record_number, which increases with
-            every record and exceeds the steps of older versions, which used only the update. A record without an update
-            gets the next step from W&B.
+        record_number: 1-based index of the record in the run.
     """
     update = record.get("update")
     values = select_scalars(record)
@@ -279,4 +280,4 @@ def _read_run_id(run_dir: Path) -> str:
     try:
         return str(json.loads((run_dir / "status.json").read_bytes())["run_id"])
     except (OSError, ValueError, KeyError) as error:
-        raise CheckpointError(f"{run_dir / 'status.json'}: has no run_id ({error}). Expected a run folder.") from error
+        raise CheckpointError(f"{run_dir / 'status.json'} has no run_id ({error}). Expected a run folder.") from error

@@ -1,4 +1,4 @@
-"""Save a Weights & Biases workspace with charts of the logged metrics. The only importer of wandb_workspaces.
+"""Save a Weights & Biases workspace with charts of the logged metrics. No other module imports wandb_workspaces.
 
 Charts use the names that the W&B sink logs: KIND/FIELD for a record's field, and the dotted key for a setting.
 """
@@ -21,12 +21,13 @@ NATS = "nats per target"
 
 @dataclass(frozen=True)
 class Chart:
-    """A line chart over the number of targets consumed.
+    """A line chart over the number of targets (predicted tokens) trained on.
 
     Attributes:
         unit: Label of the y-axis.
-        metrics: Metrics from one kind of record, or a single prefix ending in a slash, which selects all matching
-            metrics.
+        metrics: Metrics from one kind of record. A single name that ends in a slash selects all metrics with that
+            prefix.
+        log: Use a logarithmic y-axis.
     """
 
     title: str
