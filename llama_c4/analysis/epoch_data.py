@@ -22,7 +22,7 @@ from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import BlockStream, build_stream
 from llama_c4.data.loading.loader_v2 import open_group_stream
-from llama_c4.data.loading.shuffle_order import GroupOrder, group_tokens_needed
+from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_group_tokens
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.training_plan import TrainingPlan
 
@@ -132,7 +132,7 @@ def _open_unseen(
     last_block = min(trained_blocks, order.capacity) - 1
     start = order.span(order.find_span(last_block)).end_position if last_block >= 0 else 0
     if start + num_blocks > order.capacity:
-        required_tokens = group_tokens_needed(
+        required_tokens = count_required_group_tokens(
             start + num_blocks,
             shard_tokens=data.shard_tokens,
             group_size=group_size,

@@ -16,7 +16,7 @@ from llama_c4.analysis.measurement import PartProgress, StudyResult
 from llama_c4.analysis.partial_results import Part
 from llama_c4.dynamics.estimators.line_probe import probe_line
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.recording.context import build_blocks
+from llama_c4.dynamics.recording.context import build_parameter_blocks
 from llama_c4.dynamics.recording.first_order import summarize_line
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.metrics.records import from_strict, to_strict
@@ -43,7 +43,7 @@ class LineStudy:
     ) -> None:
         self._model, self._objective, self._progress = model, Objective(model, probe_set), progress
         self.settings: Mapping[str, Any] = {"probe_set": f"{probe_set.name}:{probe_set.digest[:16]}"}
-        self._change, self._blocks = weight_delta, build_blocks(self._objective.layout)
+        self._weight_delta, self._blocks = weight_delta, build_parameter_blocks(self._objective.layout)
         updated = {name for name, step in self._objective.layout.named_views(weight_delta) if step.any()}
         self.parts = tuple(block or WHOLE_STEP for block, names in self._blocks.items() if updated.intersection(names))
 
@@ -53,7 +53,7 @@ class LineStudy:
             return
         self._progress.begin(f"{self.name}, {name}")
         block = name.removeprefix(WHOLE_STEP)
-        step = self._objective.layout.masked(self._change, self._blocks[block])
+        step = self._objective.layout.masked(self._weight_delta, self._blocks[block])
         result = summarize_line(probe_line(self._objective, step, self._model.token_losses), block)
         part.save(to_strict({**result.scalars, **{k: a.tolist() for k, a in result.arrays.items()}}), is_done=True)
 

@@ -92,5 +92,5 @@ def _recompute_training_sample_loss(
         return None
     eager = replace(runtime, compile_mode=None)
     validator = Validator(cache, evaluation, context_length=model.config.context_length, runtime=eager)
-    result = validator.training_sample(model)
+    result = validator.evaluate_training_sample(model)
     return f"{result.num_targets} targets of the training sample", result.loss, rows[-1]["loss"]

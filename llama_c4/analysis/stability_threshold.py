@@ -16,7 +16,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.named_state import load_optimizer_state
-from llama_c4.optim.stability_threshold import preconditioner, stability_scale
+from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
 from llama_c4.run.estimate import build_run_plan
 
 
@@ -26,7 +26,8 @@ class Threshold:
 
     Attributes:
         lr: Learning rate of the last update before the checkpoint, or of the first update at initialization.
-        scale: S from `stability_scale`, [D]; None if there is no optimizer state or no known stability threshold.
+        scale: S from `compute_stability_scale`, [D]; None if there is no optimizer state or no known stability
+            threshold.
         ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
         preconditioner: Scalar or per-element factor for the preconditioned sharpness (see
             `optim.stability_threshold.preconditioner`); None if it is unavailable.
@@ -63,6 +64,11 @@ def build_threshold(
     parameters = list(model.parameters())
     ball = build_norm_ball(optimizer, FlatLayout.from_model(model), parameters)
     try:
-        return Threshold(lr, stability_scale(optimizer, parameters), ball, preconditioner(optimizer, parameters))
+        return Threshold(
+            lr,
+            compute_stability_scale(optimizer, parameters),
+            ball,
+            compute_preconditioner_factor(optimizer, parameters),
+        )
     except ValueError:  # no stability threshold is known for this optimizer
         return Threshold(lr, ball=ball)

@@ -15,7 +15,7 @@ from llama_c4.data.cache import describe_cache
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.cache_summary import summarize
 from llama_c4.data.fixed_set_files import FixedSetSpec, check_segments, make_fixed_set
-from llama_c4.data.loading.shuffle_order import tokens_needed
+from llama_c4.data.loading.shuffle_order import count_required_tokens
 from llama_c4.data.preparation.prepare import prepare as prepare_cache
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
@@ -67,7 +67,9 @@ def run_preparation(
         config.data,
         vocab_size=config.model.vocab_size,
         context_length=context_length,
-        train_tokens_needed=tokens_needed(config.data, total_blocks=plan.total_blocks, context_length=context_length),
+        train_tokens_needed=count_required_tokens(
+            config.data, total_blocks=plan.total_blocks, context_length=context_length
+        ),
         verify=verify,
         progress=config.logging.progress != "off",
     )

@@ -39,11 +39,11 @@ def train(config: RunConfig | DictConfig) -> Path:
         TrainingError: Training failed, or was stopped by a time limit or another signal (`StoppedError`). The run
             folder records the reason.
     """
-    from llama_c4.run.wandb_agent import is_standalone_call, is_sweep_point, train_point
+    from llama_c4.run.wandb_agent import is_standalone_call, is_sweep_trial, train_trial
 
     config, standalone = to_run_config("train", config), is_standalone_call()
-    if standalone and is_sweep_point(config):
-        exit_code, folder = train_point(config, lambda trial_config: _train_config(trial_config, standalone=True))
+    if standalone and is_sweep_trial(config):
+        exit_code, folder = train_trial(config, lambda trial_config: _train_config(trial_config, standalone=True))
     else:
         exit_code, folder = _train_config(config, standalone=standalone), run_folder(config)
     if exit_code == EXIT_INTERRUPTED:
@@ -80,14 +80,14 @@ def train_single_run(overrides: Sequence[str]) -> int:
         config = apply_legacy_presets(compose_config(overrides), overrides)
         from llama_c4.run.data_checks import open_run_inputs
         from llama_c4.run.hydra.job import describe_job, run_hydra_job
-        from llama_c4.run.wandb_agent import is_sweep_point, run_agent_command
+        from llama_c4.run.wandb_agent import is_sweep_trial, run_agent_command
 
         def train(config: RunConfig) -> int:
             inputs = open_run_inputs(config, overrides)  # missing tokens are reported before torch is imported
             job = describe_job(config, overrides)
             return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
 
-        return run_agent_command(config, train) if is_sweep_point(config) else train(config)
+        return run_agent_command(config, train) if is_sweep_trial(config) else train(config)
 
 
 def train_sweep(overrides: Sequence[str]) -> int:

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.clipping import clip_scale, gradient_norm, step_with_scaled_gradients
+from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients
 from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.profiling.interleave import Result, Turns, run_interleaved, time_updates
 from llama_c4.profiling.workload import set_up_cpu_run
@@ -35,7 +35,7 @@ def _step_torch(parameters: list[nn.Parameter], optimizer: torch.optim.Optimizer
 
 def _step_ours(parameters: list[nn.Parameter], optimizer: torch.optim.Optimizer) -> None:
     gradients = [p.grad for p in parameters if p.grad is not None]
-    step_with_scaled_gradients(optimizer, gradients, clip_scale(gradient_norm(gradients), GRAD_CLIP))
+    step_with_scaled_gradients(optimizer, gradients, compute_clip_scale(gradient_norm(gradients), GRAD_CLIP))
 
 
 STEPS: dict[str, Callable[[list[nn.Parameter], torch.optim.Optimizer], None]] = {

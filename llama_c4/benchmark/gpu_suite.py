@@ -34,7 +34,7 @@ from llama_c4.log import get_logger
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.measure import measure_runs
 from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
-from llama_c4.profiling.records import RECORDS, check_records
+from llama_c4.profiling.records import RECORDS, check_output_writable
 from llama_c4.runtime.atomic_io import append_json_line, write_text
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
@@ -197,7 +197,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     Raises:
         TrainingError: The results cannot be written.
     """
-    check_records(records)
+    check_output_writable(records)
     output_dir = records.parent / "gpu_suite" / time.strftime("%Y-%m-%d_%H%M%S")
     output_dir.mkdir(parents=True, exist_ok=True)
     logger.info(f"output folder: {output_dir}")

@@ -34,9 +34,9 @@ HeadLoss = Callable[[Tensor, Tensor, Tensor], Tensor]
 """(Hidden states [rows, C], weight [V, C], labels [rows]) → summed cross-entropy, []."""
 
 
-def _our_loss(hidden: Tensor, weight: Tensor, labels: Tensor, *, form: LossImpl) -> Tensor:
+def _our_loss(hidden: Tensor, weight: Tensor, labels: Tensor, *, impl: LossImpl) -> Tensor:
     with torch.autocast(hidden.device.type, dtype=torch.bfloat16):
-        return cross_entropy_sum(hidden, weight, labels, impl=form)
+        return cross_entropy_sum(hidden, weight, labels, impl=impl)
 
 
 @cache
@@ -73,9 +73,9 @@ def _build_cut_cross_entropy_loss() -> HeadLoss:
 
 
 CANDIDATES: Mapping[str, Callable[[], HeadLoss]] = {
-    "plain": lambda: partial(_our_loss, form="plain"),
-    "plain, compiled": lambda: torch.compile(partial(_our_loss, form="plain"), dynamic=False),
-    "chunked": lambda: partial(_our_loss, form="chunked"),
+    "plain": lambda: partial(_our_loss, impl="plain"),
+    "plain, compiled": lambda: torch.compile(partial(_our_loss, impl="plain"), dynamic=False),
+    "chunked": lambda: partial(_our_loss, impl="chunked"),
     "chunked, compiled": lambda: _our_compiled_loss,
     "torch, chunked": _build_torch_loss,
     "liger-kernel": _build_liger_loss,

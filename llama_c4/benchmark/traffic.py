@@ -162,7 +162,7 @@ def _count_flops(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output:
 
 
 @contextmanager
-def _generated_kernels(record: Callable[[str, float, float], None]) -> Iterator[None]:
+def _record_generated_kernels(record: Callable[[str, float, float], None]) -> Iterator[None]:
     """Record every launch of an Inductor-generated kernel, which must have been compiled with `benchmark_kernel`.
 
     Inductor's own estimate accounts for partial reads of an operand, but double-counts data that is read in two ways.
@@ -193,7 +193,7 @@ def count_update(config: RunConfig, speeds: Speeds) -> dict[str, KernelStats]:
 
         def begin(update: Update) -> None:
             if update.number == WARMUP_UPDATES:
-                counting.enter_context(_generated_kernels(traffic.record))
+                counting.enter_context(_record_generated_kernels(traffic.record))
                 counting.enter_context(traffic)
 
         train_briefly(config, build_runtime(config.runtime), WARMUP_UPDATES + 1, begin)

@@ -21,7 +21,7 @@ from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import run_label
+from llama_c4.config.identity import build_run_label
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
@@ -50,9 +50,9 @@ class CandidateRun:
 
     @property
     def label(self) -> str:
-        return run_label(self.config)
+        return build_run_label(self.config)
 
-    def values(self, keys: tuple[str, ...]) -> dict[str, Any]:
+    def get_settings(self, keys: tuple[str, ...]) -> dict[str, Any]:
         """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None."""
         settings = flatten_keys(dataclasses.asdict(cast("Any", self.config)))
         return {key: settings.get(key) for key in keys}
@@ -84,7 +84,7 @@ def compose_stage_candidates(
     definition: CampaignDefinition, stage: str, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> list[CandidateRun]:
     """Compose the candidate runs of one stage. Raises ConfigError with all errors."""
-    recipes, seeds = definition.possible_recipes(stage), definition.list_seeds(stage)
+    recipes, seeds = definition.list_possible_recipes(stage), definition.list_seeds(stage)
     candidates: list[CandidateRun] = []
     errors: list[tuple[str, str]] = []
     for recipe in recipes:

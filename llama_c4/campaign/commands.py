@@ -62,10 +62,10 @@ def run_campaign(
         file, overrides, outputs=outputs, folder=folder, on=on
     )
     cluster = load_cluster(on)
-    num_jobs = {stage: definition.num_slots(stage) for stage in definition.stages}
+    num_jobs = {stage: definition.max_runs(stage) for stage in definition.stages}
     device = predict_device(is_local=cluster.is_local, gpus=stages[0].resources.num_gpus)
     stage_forecasts = forecast_stages(
-        num_jobs, candidates, given=parse_rates(rates), history=read_throughputs(outputs), device=device
+        num_jobs, candidates, user_rates=parse_rates(rates), history=read_throughputs(outputs), device=device
     )
     print(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}", flush=True)
     for line in format_race_forecast(
@@ -147,7 +147,7 @@ def _format_dry_run(
         dependency = f"after {', '.join(stage.after)} {stage.condition}" if stage.after else "no dependency"
         lines.append(f"  {stage.name}: {stage.num_slots} x {stage.call}, {dependency}")
     for name, runs in candidates.items():
-        num_slots = definition.num_slots(name)
+        num_slots = definition.max_runs(name)
         remark = "" if num_slots == len(runs) else f", chosen by promotion from these {len(runs)} candidates"
         lines += ["", f"stage {name}: {format_count(num_slots, 'run')}{remark}"]
         lines += [f"  {run.label}\n    llama-c4 train {shlex.join(run.overrides)}" for run in runs]

@@ -20,8 +20,8 @@ from llama_c4.campaign.plans import read_candidates, write_candidates, write_pla
 from llama_c4.campaign.schema import SELECT, CampaignDefinition
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.identity import recipe_differences, recipe_identity
-from llama_c4.config.legacy_presets import CORRECTIONS, with_defaults
+from llama_c4.config.identity import list_recipe_differences, recipe_identity
+from llama_c4.config.legacy_presets import CORRECTIONS, recompose_with_defaults
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.manifest import count_submitted
 from llama_c4.launch.settings.resources import read_resources
@@ -186,8 +186,8 @@ def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun])
     lines: dict[str, None] = {}
     for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
         # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
-        with_old_defaults = with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
+        with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
         if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
-            differences = recipe_differences(load_config(folder / stored_run.config), candidate.config)
+            differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)
     return list(lines)

@@ -119,7 +119,7 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
         _render_ranking(stage, significance),
         [
             element("p", f"Not considered, because it finished after the selection: {format_recipe(entry.recipe)}")
-            for entry in stage.late
+            for entry in stage.late_recipes
         ],
         element("div.plots", figures) if any(figures) else EMPTY_MARKUP,
     )

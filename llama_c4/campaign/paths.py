@@ -40,7 +40,7 @@ def selection_file(folder: Path, stage: str) -> Path:
     return stage_folder(folder, stage) / "selection.json"
 
 
-def look_file(folder: Path, stage: str, num_seeds: int) -> Path:
+def analysis_file(folder: Path, stage: str, num_seeds: int) -> Path:
     return stage_folder(folder, stage) / f"look-{num_seeds}.json"
 
 

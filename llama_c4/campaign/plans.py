@@ -57,7 +57,7 @@ def write_candidates(
                 run=str((runs_folder(folder, stage) / candidate.label).relative_to(folder)),
                 recipe=candidate.recipe,
                 seed=candidate.seed,
-                ties=candidate.values(ties),
+                ties=candidate.get_settings(ties),
                 recipe_identity=recipe_identity(candidate.config),
                 overrides=candidate.overrides,
             )

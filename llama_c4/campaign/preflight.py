@@ -40,7 +40,13 @@ from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.profiling.protocol import TimingProtocol
-from llama_c4.profiling.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, find_recorded_rate
+from llama_c4.profiling.records import (
+    LARGEST_MEMORY_SHARE,
+    RECORDS,
+    add_record,
+    check_output_writable,
+    find_recorded_rate,
+)
 from llama_c4.profiling.tuner import run_candidate
 from llama_c4.run.build import check_tuning, describe_tuning_setup, set_up_run
 from llama_c4.run.data_checks import is_done, is_finished
@@ -126,12 +132,14 @@ def run_preflight(
     stage_forecasts = forecast_stages(
         workload.num_jobs,
         workload.runs,
-        given=parse_rates(rates),
+        user_rates=parse_rates(rates),
         history={} if measure else read_throughputs(workload.outputs),
         device=predict_device(
             is_local=workload.is_local, gpus=workload.stages[0].resources.num_gpus if workload.stages else None
         ),
-        measured=(lambda config: _read_benchmark(config, records)) if workload.is_local else skip_benchmark_lookup,
+        lookup_benchmark=(lambda config: _read_benchmark(config, records))
+        if workload.is_local
+        else skip_benchmark_lookup,
     )
     if workload.is_local:
         stage_forecasts = [
@@ -199,7 +207,7 @@ def _plan_campaign(file: Path, overrides: Sequence[str], on: str | None) -> Work
     )
     return Workload(
         runs=candidates,
-        num_jobs={stage: definition.num_slots(stage) for stage in definition.stages},
+        num_jobs={stage: definition.max_runs(stage) for stage in definition.stages},
         outputs=outputs,
         cluster=cluster,
         stages=stages,
@@ -232,7 +240,7 @@ def _suggest_measure_commands(args: Sequence[str]) -> Iterator[str]:
 
 def _run_benchmark(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
     """Time a few updates and record them as a benchmark. Raises TrainingError on failure."""
-    check_records(records)
+    check_output_writable(records)
     runtime = build_runtime(config.runtime)
     micro_batch_size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
     settings = {"training.micro_batch_size": micro_batch_size, "runtime.compile": is_compiled}

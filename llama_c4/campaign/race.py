@@ -15,7 +15,7 @@ from typing import Any
 
 from llama_c4.campaign.candidates import recipe_to_overrides
 from llama_c4.campaign.outcomes import read_outcomes
-from llama_c4.campaign.paths import look_file
+from llama_c4.campaign.paths import analysis_file
 from llama_c4.campaign.promotion import RankedRecipe, Recipe, format_too_few_error, rank_by_loss, serialize_recipe
 from llama_c4.campaign.schema import CampaignDefinition, Promotion
 from llama_c4.config.errors import TrainingError
@@ -47,7 +47,7 @@ next      the seeds that the survivors run next; empty if the race is over
 
 def read_analyses(folder: Path, stage: str, rule: Promotion | None) -> list[InterimAnalysis]:
     """Read a stage's interim analyses in order. Raises CheckpointError if a file is corrupt."""
-    paths = [look_file(folder, stage, seeds) for seeds in (rule and rule.seeds) or ()]
+    paths = [analysis_file(folder, stage, seeds) for seeds in (rule and rule.seeds) or ()]
     return [read_json(path) for path in paths if path.exists()]
 
 
@@ -85,8 +85,8 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
     ranking = rank_by_loss(outcomes, ties=rule.ties)
     if sum(ranked.rank is not None for ranked in ranking) < (min_complete := 1 if analyses else rule.min_complete):
         raise TrainingError(format_too_few_error(stage, ranking, min_complete))
-    analysis = eliminate_recipes(rule, ranking, first=analyses[0] if analyses else None, next_seeds=next_seeds)
-    write_json(look_file(folder, stage, analysis["seeds"]), analysis)
+    analysis = eliminate_recipes(rule, ranking, first_analysis=analyses[0] if analyses else None, next_seeds=next_seeds)
+    write_json(analysis_file(folder, stage, analysis["seeds"]), analysis)
     for entry in analysis["recipes"]:
         logger.info(f"{' '.join(recipe_to_overrides(entry['recipe']))}: {entry['said']}")
     for line in format_risk([analysis]):
@@ -100,18 +100,22 @@ def format_risk(analyses: Sequence[InterimAnalysis]) -> list[str]:
 
 
 def eliminate_recipes(
-    rule: Promotion, ranking: Sequence[RankedRecipe], *, first: InterimAnalysis | None, next_seeds: Sequence[int]
+    rule: Promotion,
+    ranking: Sequence[RankedRecipe],
+    *,
+    first_analysis: InterimAnalysis | None,
+    next_seeds: Sequence[int],
 ) -> InterimAnalysis:
     """Perform one interim analysis.
 
     Args:
         ranking: The recipes still racing, ranked by all their runs so far.
-        first: The race's stored first analysis; None while that analysis is being computed.
+        first_analysis: The race's stored first analysis; None while that analysis is being computed.
         next_seeds: The seeds that the survivors would run next.
     """
     complete = {serialize_recipe(ranked.recipe): ranked for ranked in ranking if ranked.rank is not None}
     num_seeds = max(len(ranked.losses) + len(ranked.reasons) for ranked in ranking)
-    race = _build_race(rule, first, complete) if len(complete) > rule.top else None
+    race = _build_race(rule, first_analysis, complete) if len(complete) > rule.top else None
     eliminated = {} if race is None else race.eliminate({name: ranked.losses for name, ranked in complete.items()})
     remaining = [name for name in complete if name not in eliminated]
     is_over = len(remaining) <= rule.top or not next_seeds
@@ -207,7 +211,7 @@ def format_race_forecast(
     )
     scenarios = {
         "if every race ends at its first interim analysis": definition.min_runs,
-        "if every race needs all its seeds": definition.num_slots,
+        "if every race needs all its seeds": definition.max_runs,
     }
     for scenario, count_runs in scenarios.items():
         num_runs = {forecast.stage: count_runs(forecast.stage) for forecast in stage_forecasts}

@@ -28,7 +28,7 @@ from llama_c4.launch.settings.command_launcher import (
 )
 from llama_c4.launch.settings.launcher_config import GROUP, LauncherSettings, parse_key, read_launcher
 from llama_c4.launch.settings.resources import (
-    CUSTOM,
+    ADDITIONAL_PARAMETERS,
     Layer,
     build_resources,
     check_keys,
@@ -125,7 +125,7 @@ def _merge_resources(
         stage_layer = read_layer(backend, definition.stages[name].resources, f"stages.{name}.resources.")
         layers[name] = merge_layers(files, campaign_layer, stage_layer, command_line)
     launcher = next(iter(launchers.values()))
-    training_layer = merge_layers(launcher.files, launcher.typed)
+    training_layer = merge_layers(launcher.files, launcher.command_line)
     selection_layer = {field: setting for field, setting in training_layer.items() if not _is_training_only(field)}
     if (srun_args := selection_layer.get("srun_args")) and isinstance(srun_args.value, list):
         selection_layer["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
@@ -138,7 +138,7 @@ def _merge_resources(
 
 
 def _is_training_only(name: str) -> bool:
-    return name.removeprefix(f"{CUSTOM}.").removeprefix("--").startswith(TRAINING_ONLY)
+    return name.removeprefix(f"{ADDITIONAL_PARAMETERS}.").removeprefix("--").startswith(TRAINING_ONLY)
 
 
 def _filter_srun_args(arguments: Sequence[Any]) -> list[str]:

@@ -54,7 +54,7 @@ class StageResult:
         return self.selection["promoted"] if self.selection else ()
 
     @property
-    def late(self) -> list[RankedRecipe]:
+    def late_recipes(self) -> list[RankedRecipe]:
         """The recipes whose runs finished only after the selection, too late to be promoted."""
         if self.selection is None:
             return []
@@ -159,7 +159,7 @@ def _serialize_stage(stage: StageResult) -> dict[str, Any]:
         "ranking": [dataclasses.asdict(ranked) for ranked in stage.ranking],
         "looks": stage.analyses,
         "selection": stage.selection,
-        "late": [ranked.recipe for ranked in stage.late],
+        "late": [ranked.recipe for ranked in stage.late_recipes],
         "cost": dataclasses.asdict(compute_cost([stage])),
     }
 

@@ -22,7 +22,7 @@ from llama_c4.campaign.promotion import restrict_recipe, serialize_recipe
 from llama_c4.config.schema import STRICT, Seed
 from llama_c4.stats.t_tests import TIE
 
-TIES = ("optim.lr", "optim.weight_decay", "optim.beta2")
+DEFAULT_TIE_BREAKERS = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Default tie-breakers for exactly equal losses: the lower value of the first differing key wins."""
 SELECT = "select-"
 """Name prefix of the selection job that follows a round of runs."""
@@ -58,7 +58,7 @@ class Promotion:
 
     top: PositiveInt
     keys: tuple[NonEmptyStr, ...] | None = None
-    ties: tuple[NonEmptyStr, ...] = TIES
+    ties: tuple[NonEmptyStr, ...] = DEFAULT_TIE_BREAKERS
     min_ok: PositiveInt | None = None
     seeds: tuple[PositiveInt, ...] | None = None
     tie: float | None = Field(default=None, gt=0, description=f"the equivalence margin in nats, such as {TIE}")
@@ -148,7 +148,7 @@ class CampaignDefinition:
     def get_tie_breakers(self, stage: str) -> tuple[str, ...]:
         """Return the keys that break ties between equal losses in a stage."""
         promote = self.stages[stage].promote
-        return TIES if promote is None else promote.ties
+        return DEFAULT_TIE_BREAKERS if promote is None else promote.ties
 
     def locate_round(self, name: str) -> tuple[str, int]:
         """Return the stage of a round, and the round's index in it."""
@@ -185,18 +185,18 @@ class CampaignDefinition:
         promote, keys = self.stages[stage].promote, self.recipe_keys(stage)
         return keys if promote is None or promote.keys is None else tuple(k for k in keys if k in promote.keys)
 
-    def possible_recipes(self, stage: str) -> list[dict[str, Any]]:
+    def list_possible_recipes(self, stage: str) -> list[dict[str, Any]]:
         """List every recipe that a stage could run, for all possible promotions. The last axis varies fastest."""
         axes = self.stages[stage].axes
         grid = [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
         previous = self.previous_stage(stage)
-        inherited = self.possible_promotions(previous) if previous else [{}]
+        inherited = self.list_possible_promotions(previous) if previous else [{}]
         return [{**promoted, **axis_values} for promoted in inherited for axis_values in grid]
 
-    def possible_promotions(self, stage: str) -> list[dict[str, Any]]:
+    def list_possible_promotions(self, stage: str) -> list[dict[str, Any]]:
         """List the distinct recipes that a stage could promote, restricted to the promoted keys."""
         partial_recipes = (
-            restrict_recipe(recipe, self.promoted_keys(stage)) for recipe in self.possible_recipes(stage)
+            restrict_recipe(recipe, self.promoted_keys(stage)) for recipe in self.list_possible_recipes(stage)
         )
         return list({serialize_recipe(recipe): recipe for recipe in partial_recipes}.values())
 
@@ -204,7 +204,7 @@ class CampaignDefinition:
         """Return the maximum number of recipes that a stage runs."""
         return self._count_recipes(stage, lambda rule: rule.max_promoted)
 
-    def num_slots(self, stage: str) -> int:
+    def max_runs(self, stage: str) -> int:
         """Return the maximum number of runs in a stage, which is the number of jobs to submit."""
         return self.max_recipes(stage) * len(self.list_seeds(stage))
 
@@ -217,7 +217,7 @@ class CampaignDefinition:
         rule = self.stages[previous].promote if previous else None
         if previous is None or rule is None:
             return grid_size
-        return grid_size * min(num_promoted(rule), len(self.possible_promotions(previous)))
+        return grid_size * min(num_promoted(rule), len(self.list_possible_promotions(previous)))
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the definition to plain nested values, from which `parse_definition` restores it exactly."""

@@ -100,7 +100,7 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
         )
     late_notes = [
         f"not considered, because it finished after the selection: {format_recipe(entry.recipe)}"
-        for entry in stage.late
+        for entry in stage.late_recipes
     ]
     return "\n".join(
         [

@@ -13,13 +13,13 @@ from typing import Any
 
 from llama_c4.campaign.schema import SELECT, CampaignDefinition, Promotion, StageDefinition
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.fields import get_fields, leaves, list_leaves, nullable_branches, to_schema_key
+from llama_c4.config.fields import get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.run.hydra.settings import is_job_setting
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
 _LEAVES = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
 """Key, without the prefix `stages.NAME.` → its schema. Keys that exist at both levels have the same type."""
@@ -49,7 +49,7 @@ def format_schema_error(error: Any) -> str:
 
 def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
     """Yield an error for each violated rule that the field types do not express."""
-    if not _NAME.fullmatch(campaign.name):
+    if not _NAME_PATTERN.fullmatch(campaign.name):
         yield f"name={campaign.name}: expected a folder name of letters, digits, - and _."
     if not campaign.stages:
         yield f"stages is empty. {_MISSING_HINTS['stages']}"
@@ -61,7 +61,7 @@ def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
 
 def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
     stage, key = campaign.stages[name], f"stages.{name}"
-    if not _NAME.fullmatch(name) or name.startswith(SELECT):
+    if not _NAME_PATTERN.fullmatch(name) or name.startswith(SELECT):
         yield f"{key}: expected a name of letters, digits, - and _. The prefix {SELECT} is reserved for selection jobs."
     yield from _check_overrides(f"{key}.overrides", stage.overrides)
     yield from _check_distinct(f"{key}.seeds", stage.seeds)
@@ -101,7 +101,7 @@ def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
         )
         return
     yield from _check_distinct(f"{key}.keys", rule.keys)
-    if rule.top > (limit := len(campaign.possible_promotions(name))):
+    if rule.top > (limit := len(campaign.list_possible_promotions(name))):
         yield f"{key}.top={rule.top}: expected at most {limit}, the number of recipes."
     if rule.min_complete > (limit := campaign.max_recipes(name)):
         yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
@@ -141,7 +141,7 @@ def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
         yield f"{key}: the seed is not part of a recipe. Use seeds: {format_value(list(values))}."
     elif axis.startswith("run."):
         yield f"{key}: {_RUN_KEY_ERROR}"
-    elif to_schema_key(axis) not in leaves() and axis not in group_choices() and axis not in nullable_branches():
+    elif to_schema_key(axis) not in leaves() and axis not in group_choices() and axis not in get_nullable_sections():
         similar = suggest_keys(axis)
         yield f"{key}: unknown setting or group {axis}. {f'Did you mean {similar}?' if similar else 'Remove it.'}"
     if not values:

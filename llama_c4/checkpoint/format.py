@@ -46,7 +46,7 @@ FOOTER_BYTES = 64
 # A zip reader finds the archive's directory only if at most 64 KiB follow it; index and footer must stay below that.
 MAX_INDEX_BYTES = 60_000
 
-_FIELDS = struct.Struct("<8sIIQI")  # 28 bytes: magic, version, index length, payload length, CRC-32 of the index
+_FOOTER_FIELDS = struct.Struct("<8sIIQI")  # 28 bytes: magic, version, index length, payload length, CRC-32 of the index
 _FOOTER_CRC = struct.Struct("<I")
 _CHUNK_BYTES = 1 << 22
 
@@ -135,7 +135,7 @@ def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: in
         raise writer.error from None
     payload_bytes = writer.count
     writer.write(index)
-    fields = _FIELDS.pack(MAGIC, version, len(index), payload_bytes, zlib.crc32(index))
+    fields = _FOOTER_FIELDS.pack(MAGIC, version, len(index), payload_bytes, zlib.crc32(index))
     writer.write(fields + _FOOTER_CRC.pack(zlib.crc32(fields)))
     file.write(writer.digest())
     return payload_bytes + len(index) + FOOTER_BYTES
@@ -278,8 +278,8 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
         raise CorruptCheckpointError(f"{path}: not a llama_c4 checkpoint (no torch archive and no footer)")
     if len(data) < FOOTER_BYTES or data[: len(MAGIC)] != MAGIC:
         raise CorruptCheckpointError(f"{path}: truncated or not a checkpoint (no footer after {size} bytes); {_HINT}")
-    _, version, index_bytes, payload_bytes, index_crc = _FIELDS.unpack_from(data)
-    if _FOOTER_CRC.unpack_from(data, _FIELDS.size)[0] != zlib.crc32(data[: _FIELDS.size]):
+    _, version, index_bytes, payload_bytes, index_crc = _FOOTER_FIELDS.unpack_from(data)
+    if _FOOTER_CRC.unpack_from(data, _FOOTER_FIELDS.size)[0] != zlib.crc32(data[: _FOOTER_FIELDS.size]):
         raise CorruptCheckpointError(f"{path}: checkpoint is corrupt (footer checksum mismatch); {_HINT}")
     if version not in VERSIONS.values():
         raise CheckpointError(_describe_version_error(path, version))

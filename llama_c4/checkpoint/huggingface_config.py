@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from llama_c4.config.fields import added_settings
+from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import LlamaConfig
 
@@ -55,7 +55,9 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     Document masking is not listed: the Hugging Face model computes the same logits if each input is a single document.
     """
     defaults = {
-        key.removeprefix("model."): default for key, default in added_settings().items() if key.startswith("model.")
+        key.removeprefix("model."): default
+        for key, default in get_legacy_defaults().items()
+        if key.startswith("model.")
     }
     values = {name: getattr(config, name) for name in defaults if name != "document_end"}
     return [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]

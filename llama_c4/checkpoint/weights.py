@@ -130,7 +130,10 @@ def _extract_weights(path: Path, checkpoint: Checkpoint) -> StoredWeights:
     except (KeyError, TypeError):
         raise CheckpointError(f"{path}: checkpoint has no weights (components: {sorted(checkpoint.parts)})") from None
     return _build_stored_weights(
-        path, checkpoint, layout.mean(storage[active_workers]), {i: layout.worker(storage, i) for i in active_workers}
+        path,
+        checkpoint,
+        layout.mean(storage[active_workers]),
+        {i: layout.worker_views(storage, i) for i in active_workers},
     )
 
 
@@ -160,7 +163,7 @@ def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] 
     if worker is None:
         return None
     layout = ArenaLayout.from_json(checkpoint.parts["engine"]["layout"])
-    moments = {moment: layout.worker(storage, worker) for moment, storage in saved["storages"].items()}
+    moments = {moment: layout.worker_views(storage, worker) for moment, storage in saved["storages"].items()}
     step = saved["counts"][worker]
     parameters = {
         name: {"step": step, **{m: tensors[name] for m, tensors in moments.items()}} for name in layout.slices

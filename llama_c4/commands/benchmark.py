@@ -32,7 +32,7 @@ def run(args: Namespace) -> int:
     return run_benchmark(
         args.rest,
         protocol,
-        further=args.tune,
+        tune_extra_settings=args.tune,
         budget_minutes=args.budget_minutes,
         records=RECORDS,
         profile=args.profile,

@@ -115,28 +115,30 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     config, cache, checkpoint = run.config, run.cache, run.state
     evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
     selection = ValidationScope() if checkpoint is None else select_validated_models(config.topology, config.evaluation)
-    workers = [(i, i) for i in run.weights.workers] if selection.workers and worker is None else []
+    workers = [(i, i) for i in run.weights.workers] if selection.per_worker and worker is None else []
     batch_counter = count()
 
     def begin_batch() -> bool:
         """Update the progress display before each batch. This is the validator's stop callback; it never stops."""
         length = validator.context_length
         total = len(validator.subset_indices) * length if is_subset else cache.validation.num_tokens - 1
-        total *= len(workers) + (selection.mean or worker is not None)
+        total *= len(workers) + (selection.mean_model or worker is not None)
         tokens = min(total, next(batch_counter) * config.evaluation.batch_size * length)
         display.update(tokens=tokens, fraction=tokens / total)
         return False
 
     validator = _build_validator(run, begin_batch)
-    validate = validator.subset if is_subset else validator.full
+    validate = validator.evaluate_subset if is_subset else validator.evaluate_full_split
 
     def compute_loss(worker_index: int | None) -> ValidationResult:
         return validate(run.take(worker_index), update=None if checkpoint is None else checkpoint.position.update)
 
     with PreparationDisplay(enabled=True) as display:
         display.start("evaluation")
-        mean = compute_loss(worker) if worker is not None or selection.mean else None
-        result = summarize_validation(mean, validate_workers(compute_loss, workers, are_independent=not selection.mean))
+        mean = compute_loss(worker) if worker is not None or selection.mean_model else None
+        result = summarize_validation(
+            mean, validate_workers(compute_loss, workers, are_independent=not selection.mean_model)
+        )
     if worker is not None:
         result["worker"] = worker
     scope = "subset" if is_subset else "full"

@@ -17,8 +17,8 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.compose import compose_config, list_cache_overrides, with_sweep_axes
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.compose import compose_config, list_cache_overrides, prepend_sweep_axes
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.user_variables import list_extra_nodes
 from llama_c4.config.dotted_keys import get_dotted
@@ -70,7 +70,7 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
 
 def _convert_node(config: DictConfig, name: str, *, resolve: bool) -> Any:
     try:
-        with current_config(config):
+        with use_as_hydra_config(config):
             node = config[name]
             return (
                 OmegaConf.to_container(node, resolve=resolve, enum_to_str=True) if OmegaConf.is_config(node) else node
@@ -80,7 +80,7 @@ def _convert_node(config: DictConfig, name: str, *, resolve: bool) -> Any:
 
 
 def _is_sweep(overrides: Sequence[str]) -> bool:
-    return any(override.is_sweep for override in read_overrides(with_sweep_axes(overrides)).task)
+    return any(override.is_sweep for override in read_overrides(prepend_sweep_axes(overrides)).task)
 
 
 def print_info(overrides: Sequence[str], topic: str) -> None:
@@ -98,7 +98,7 @@ def print_help(overrides: Sequence[str], parser: ArgumentParser, *, about_hydra:
     """Fill in and print the template of `hydra.help` or `hydra.hydra_help`."""
     config = compose_hydra(overrides)
     job_config = OmegaConf.masked_copy(config, [str(name) for name in config if name != "hydra"])
-    with _open_hydra(overrides) as (hydra, _), current_config(config):
+    with _open_hydra(overrides) as (hydra, _), use_as_hydra_config(config):
         print(
             hydra.get_help(config.hydra["hydra_help" if about_hydra else "help"], job_config, parser, resolve=resolve)
         )
@@ -115,7 +115,7 @@ def _open_hydra(overrides: Sequence[str]) -> Iterator[tuple[Any, list[str]]]:
     """Yield the Hydra application, and the single-valued overrides in the form that it accepts."""
     compose_hydra(overrides)
     request = read_overrides(overrides)
-    arguments = [f"++{key}=null" for key in request.displaced] + [
+    arguments = [f"++{key}=null" for key in request.keys_to_unset] + [
         o.for_hydra if o.is_group or o.prefix == "~" else f"++{o.for_hydra.lstrip('+')}"
         for o in (*request.task, *request.hydra)
         if not o.is_sweep

@@ -80,7 +80,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.config.composition.hydra_compose import constant_timestamps
+    from llama_c4.config.composition.hydra_compose import freeze_timestamps
 
     if args.cfg or args.info or args.package or args.resolve:
         _print_config_or_info(args)
@@ -91,7 +91,7 @@ def run(args: Namespace) -> int:
         if args.multirun:
             raise ConfigError("--resume resumes one run, but -m starts a sweep. Remove one of them.")
         return resume_run(args.resume, args.rest)
-    with constant_timestamps():
+    with freeze_timestamps():
         is_sweep, warning = _read_mode(args)
         if warning:
             logger.warning(warning)
@@ -107,13 +107,13 @@ def run(args: Namespace) -> int:
 
 def _read_mode(args: Namespace) -> tuple[bool, str]:
     """Return whether the command is a sweep, and a warning if repeating the command would not resume it."""
-    from llama_c4.config.composition.hydra_compose import compose_command, current_config
+    from llama_c4.config.composition.hydra_compose import compose_command, use_as_hydra_config
     from llama_c4.config.composition.hydra_node import pin_timestamps
 
     with report_errors_on_rank_zero():
         composition = compose_command(args.rest)
     is_sweep = args.multirun or composition.is_multirun
-    with current_config(config := composition.config):
+    with use_as_hydra_config(config := composition.config):
         pinned = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
     warning = f"the output directory contains a timestamp. To resume instead of starting again, add {pinned}"
     return is_sweep, warning if pinned and read_rank_info().rank == 0 else ""

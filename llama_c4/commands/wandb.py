@@ -23,7 +23,7 @@ def add_sync_arguments(parser: ArgumentParser) -> None:
     mode.add_argument("--offline", action="store_true", help="only write files, for `wandb sync` to upload elsewhere")
 
 
-def sync(args: Namespace) -> int:
+def run_sync(args: Namespace) -> int:
     from llama_c4.metrics.wandb.environment import read_mode
     from llama_c4.metrics.wandb.sink import rebuild_wandb
     from llama_c4.studies.recipes import build_study_records
@@ -94,7 +94,7 @@ COMMANDS = [
         "upload a run's complete records to W&B, including any that were missed",
         ["llama-c4 wandb-sync outputs/demo", "llama-c4 wandb-sync outputs/campaigns/demo --offline"],
         add_sync_arguments,
-        sync,
+        run_sync,
     ),
     Command(
         "wandb-workspace",

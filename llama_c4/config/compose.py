@@ -21,7 +21,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.cache_defaults import SHARD_TOKENS, read_cache_defaults
 from llama_c4.config.composition.full_batch_controls import apply_control, drop_archive
-from llama_c4.config.composition.hydra_compose import Composition, compose_command, current_config, merge_defaults
+from llama_c4.config.composition.hydra_compose import Composition, compose_command, merge_defaults, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.search_path import split_config_dirs
@@ -29,7 +29,7 @@ from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import added_settings, find_leaf, get_fields, leaves, nullable_branches
+from llama_c4.config.fields import find_leaf, get_fields, get_legacy_defaults, get_nullable_sections, leaves
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.hints import explain_sweep
@@ -79,7 +79,7 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
     config, request, applied = composition.config, composition.request, composition.applied
     unknown_nodes, node_errors = check_extra_nodes(composition)
     errors = [*composition.errors, *node_errors, *_check_unexpanded_axes(composition, is_job=job_num is not None)]
-    with current_config(config):
+    with use_as_hydra_config(config):
         tree, unresolved = resolve_settings(config, [*get_fields(RunConfig), *unknown_nodes])
         try:
             apply_directories(config, tree["run"], request, applied, is_sweep=job_num is not None)
@@ -267,7 +267,7 @@ def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     values, value_errors = read_values(request.values.values())
     saved = _add_new_settings(saved)
     tree = copy.deepcopy(saved)
-    for key, value in (dict.fromkeys(request.displaced) | values).items():
+    for key, value in (dict.fromkeys(request.keys_to_unset) | values).items():
         set_dotted(tree, key, value)
     expand_home(tree)
     applied = {key: request.values[key].value.strip() for key in values}
@@ -292,7 +292,7 @@ def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
     return tree, errors + [f"{texts.get(key, key)} has no value: {reason}" for key, reason in unresolved.items()]
 
 
-def with_sweep_axes(overrides: Sequence[str]) -> list[str]:
+def prepend_sweep_axes(overrides: Sequence[str]) -> list[str]:
     """Prepend the axes in `hydra.sweeper.params` to a command's overrides. Raise ConfigError for an invalid file."""
     return [*(f"{key}={value}" for key, value in read_sweep_axes(compose_command(overrides)).items()), *overrides]
 
@@ -300,7 +300,7 @@ def with_sweep_axes(overrides: Sequence[str]) -> list[str]:
 def read_sweep_axes(composition: Composition) -> dict[str, str]:
     """Return key → values, in Hydra's grammar, for the entries of `hydra.sweeper.params` that are not overridden."""
     request = composition.request
-    overridden = {*request.values, *request.displaced, *request.choices}
+    overridden = {*request.values, *request.keys_to_unset, *request.choices}
     try:
         params = OmegaConf.select(composition.config, SWEEP_PARAMS) or {}
         axes = {str(key): str(value) for key, value in params.items()}
@@ -313,7 +313,7 @@ def read_sweep_axes(composition: Composition) -> dict[str, str]:
 def _add_new_settings(saved: Tree) -> Tree:
     """Return a copy of a saved tree with backward-compatible values for the settings added since it was saved."""
     tree = copy.deepcopy(saved)
-    for key, value in added_settings().items():
+    for key, value in get_legacy_defaults().items():
         parent, _, name = key.rpartition(".")
         if name == "name":  # a whole new group
             tree.setdefault(parent, {name: value})
@@ -337,4 +337,4 @@ def expand_home(tree: Tree) -> None:
 def _list_keys_set_by(groups: Iterable[str]) -> set[str]:
     """List the keys that these groups can set. If a group's choice is invalid, rules on them cannot be checked."""
     prefixes = tuple(prefix for group in groups for prefix in _GROUP_PREFIXES.get(group, (f"{group}.",)))
-    return {key for key in (*leaves(), *nullable_branches()) if key.startswith(prefixes)}
+    return {key for key in (*leaves(), *get_nullable_sections()) if key.startswith(prefixes)}

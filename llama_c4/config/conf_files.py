@@ -110,7 +110,7 @@ def _natural_sort_key(name: str) -> tuple[int, str]:
 
 
 @lru_cache(maxsize=1)
-def model_names() -> dict[tuple[int, ...], str]:
+def get_model_names() -> dict[tuple[int, ...], str]:
     """Map the shape (layers, hidden size, heads, intermediate size) of each built-in model size to its name."""
     names: dict[tuple[int, ...], str] = {}
     for choice in group_choices()["model"]:

@@ -61,7 +61,7 @@ class Leaf:
     info: FieldInfo
     types: tuple[Any, ...]
     owner: type
-    before: Any
+    legacy_default: Any
 
     @property
     def doc(self) -> str:
@@ -176,9 +176,11 @@ def leaves() -> dict[str, tuple[Leaf, ...]]:
 
 
 @lru_cache(maxsize=1)
-def added_settings() -> dict[str, Any]:
+def get_legacy_defaults() -> dict[str, Any]:
     """Map each setting that older saved configurations may lack to its backward-compatible value."""
-    return {leaf.key: leaf.before for group in leaves().values() for leaf in group if leaf.before is not ...}
+    return {
+        leaf.key: leaf.legacy_default for group in leaves().values() for leaf in group if leaf.legacy_default is not ...
+    }
 
 
 def list_leaves(cls: Any, prefix: str) -> list[Leaf]:
@@ -187,16 +189,16 @@ def list_leaves(cls: Any, prefix: str) -> list[Leaf]:
 
 
 @lru_cache(maxsize=1)
-def branches() -> dict[str, bool]:
+def get_sections() -> dict[str, bool]:
     """Map the dotted key of each section, such as `optim` or `training.rescue`, to whether it may be null."""
     sections = [(key, info) for key, _, _, info in _walk(RunConfig, "") if get_variants(info)]
     return {key: type(None) in get_union_members(info.annotation) for key, info in sections}
 
 
 @lru_cache(maxsize=1)
-def nullable_branches() -> frozenset[str]:
+def get_nullable_sections() -> frozenset[str]:
     """Return the dotted keys of the sections that may be null, such as `topology.adaptive_consensus`."""
-    return frozenset(key for key, is_nullable in branches().items() if is_nullable)
+    return frozenset(key for key, is_nullable in get_sections().items() if is_nullable)
 
 
 def to_schema_key(key: str) -> str:

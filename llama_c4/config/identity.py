@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, cast
 
-from llama_c4.config.conf_files import SHAPE_FIELDS, model_names
+from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import Leaf, find_leaf
 from llama_c4.config.formatting import format_value
@@ -42,7 +42,7 @@ def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
             leaf = find_leaf(key, section.get("name"))
             if leaf is None or _get_kind(leaf, config.trainer) != kind:
                 continue
-            if kind != "recipe" or value != leaf.before:
+            if kind != "recipe" or value != leaf.legacy_default:
                 settings[key] = list(value) if isinstance(value, tuple) else value
     return dict(sorted(settings.items()))
 
@@ -62,7 +62,7 @@ def recipe_identity(config: RunConfig) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def recipe_differences(a: RunConfig, b: RunConfig) -> list[str]:
+def list_recipe_differences(a: RunConfig, b: RunConfig) -> list[str]:
     """List the recipe settings that differ between two configurations, as in `optim.lr: 0.001 → 0.003`."""
     return list(diff_settings(select_settings(a, "recipe"), select_settings(b, "recipe")).values())
 
@@ -80,7 +80,7 @@ def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, s
     return changes
 
 
-def run_label(config: RunConfig) -> str:
+def build_run_label(config: RunConfig) -> str:
     """Build a readable run name from the recipe, such as `20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-1a2b3c4d`.
 
     The name ends in the first eight digits of the recipe identity, so different recipes get different names and
@@ -124,9 +124,9 @@ def _format_topology(topology: TopologyConfig) -> str:
 
 def run_folder(config: RunConfig) -> Path:
     """Return the run folder: `run.output_dir/run.name`, with the generated name if `run.name` is null."""
-    return Path(config.run.output_dir) / (config.run.name or run_label(config))
+    return Path(config.run.output_dir) / (config.run.name or build_run_label(config))
 
 
 def _format_model_size(model: ModelConfig) -> str:
     shape = tuple(getattr(model, field) for field in SHAPE_FIELDS)
-    return model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")
+    return get_model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")

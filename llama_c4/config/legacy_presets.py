@@ -18,7 +18,7 @@ from llama_c4.config.compose import compose_config, get_selected_choices, load_c
 from llama_c4.config.composition.hydra_compose import merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, select_settings
+from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder, select_settings
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.log import get_logger
@@ -53,7 +53,7 @@ def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConf
         overrides = [*overrides, *unset_overrides]
         config = compose_config(overrides)
     legacy = find_legacy_run(config, overrides)
-    warn_uncorrected(uncorrected_defaults(legacy, overrides) if legacy else ())
+    warn_uncorrected(list_uncorrected_defaults(legacy, overrides) if legacy else ())
     return legacy or config
 
 
@@ -132,7 +132,7 @@ def find_legacy_run(
             continue
         if legacy != config and has_run(legacy, suffix=suffix):
             if set(defaults) - CORRECTIONS.keys():  # `warn_uncorrected` reports the corrections, once per sweep
-                changes = "; ".join(recipe_differences(legacy, config))
+                changes = "; ".join(list_recipe_differences(legacy, config))
                 logger.warning(
                     f"{run_folder(legacy)} was started with an earlier preset and keeps its values ({changes})"
                 )
@@ -190,7 +190,7 @@ def list_superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> lis
     return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in overridden]
 
 
-def uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
+def list_uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
     """List the superseded defaults that a resumed configuration still uses."""
     is_used = {
         _OLD_NORMUON_DECAY: getattr(config.optim, "decay_version", None) == 1,
@@ -199,7 +199,7 @@ def uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[st
     return [default for default in list_superseded_defaults(config, overrides) if is_used[default]]
 
 
-def with_defaults(
+def recompose_with_defaults(
     config: RunConfig, overrides: Sequence[str], defaults: Collection[str], *, job_num: int | None = None
 ) -> RunConfig:
     """Recompose a command with each superseded default in `defaults` that applies to it."""

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedConfig, RunConfig
-from llama_c4.config.validation.rules import measured_dynamics
+from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
 
 PER_RUN_OPTIM_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
@@ -31,7 +31,7 @@ _SHARED_KEYS = ("logging.progress",)
 """Exceptions to `_PER_RUN_PREFIXES`: the runs of a pack share one console."""
 
 
-def pack_key(config: RunConfig) -> str | None:
+def compute_pack_key(config: RunConfig) -> str | None:
     """Return a key that is equal for runs that can share a process: same shapes, batch, data, budget and machine.
 
     Return None if the run cannot share a process, because it already simulates several workers or uses a matrix or
@@ -39,7 +39,7 @@ def pack_key(config: RunConfig) -> str | None:
     """
     is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
     is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
-    if is_parallel or is_unpackable or measured_dynamics(config.dynamics):
+    if is_parallel or is_unpackable or list_measured_dynamics(config.dynamics):
         return None
     settings = flatten_keys(dataclasses.asdict(cast("Any", config)))
     shared = {
@@ -48,14 +48,14 @@ def pack_key(config: RunConfig) -> str | None:
     return json.dumps(shared, sort_keys=True)
 
 
-def pack_config(configs: Sequence[RunConfig]) -> RunConfig:
+def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     """Build a configuration with one independent worker per run.
 
     Raises:
         ValueError: The runs cannot share a pack.
     """
     first = cast("Any", configs[0])
-    if pack_key(configs[0]) is None or len({pack_key(config) for config in configs}) != 1:
+    if compute_pack_key(configs[0]) is None or len({compute_pack_key(config) for config in configs}) != 1:
         raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
     per_worker = {
         key: tuple(require_scalar(getattr(config.optim, key)) for config in configs)

@@ -15,20 +15,20 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.types import RangeSweep
 from hydra.errors import HydraException
 
-from llama_c4.config.compose import compose_config, get_selected_choices, with_sweep_axes
-from llama_c4.config.composition.hydra_compose import constant_timestamps
+from llama_c4.config.compose import compose_config, get_selected_choices, prepend_sweep_axes
+from llama_c4.config.composition.hydra_compose import freeze_timestamps
 from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
-from llama_c4.config.identity import recipe_identity, run_folder, run_label, select_settings
+from llama_c4.config.identity import build_run_label, recipe_identity, run_folder, select_settings
 from llama_c4.config.legacy_presets import (
     find_legacy_run,
     has_run,
     keep_legacy_directories,
-    uncorrected_defaults,
+    list_uncorrected_defaults,
+    recompose_with_defaults,
     warn_uncorrected,
-    with_defaults,
 )
 from llama_c4.config.overrides.parser import Override, read_overrides
 from llama_c4.config.schema import RunConfig
@@ -67,7 +67,7 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
     Raises:
         ConfigError: The sweep cannot be parsed, some jobs are invalid (each is named), or two jobs are the same run.
     """
-    return plan_jobs(expand_sweep(with_sweep_axes(overrides)), check=check)
+    return plan_jobs(expand_sweep(prepend_sweep_axes(overrides)), check=check)
 
 
 def check_first_job(overrides: Sequence[str]) -> None:
@@ -78,7 +78,7 @@ def check_first_job(overrides: Sequence[str]) -> None:
     if read_overrides(overrides).errors or get_selected_choices(overrides)["hydra/sweeper"] != "basic":
         return  # `launch.*`, `widen` and sweeper plugins need the launch package
     try:
-        jobs = expand_sweep(with_sweep_axes(overrides))
+        jobs = expand_sweep(prepend_sweep_axes(overrides))
     except ConfigError:  # a file may name a sweeper by its `_target_`
         return
     try:
@@ -130,7 +130,7 @@ def _expand_axis(override: Override) -> list[str]:
     return axis
 
 
-@constant_timestamps()
+@freeze_timestamps()
 def plan_jobs(
     expanded: list[list[str]],
     *,
@@ -152,13 +152,13 @@ def plan_jobs(
     labels = _build_labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
     jobs, errors = [], []
-    old_defaults = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
+    old_defaults = {default for job in earlier for default in list_uncorrected_defaults(job.config, job.overrides)}
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
             config = compose_config(job, job_num=job_nums[number])
             if legacy := find_legacy_run(config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]):
                 config = legacy
-                old_defaults.update(uncorrected_defaults(legacy, job))
+                old_defaults.update(list_uncorrected_defaults(legacy, job))
             if config.run.on_finished == "refuse":
                 config = _replace_run_settings(config, on_finished="skip")
             check(config)
@@ -170,7 +170,9 @@ def plan_jobs(
     warn_uncorrected(old_defaults)
     for index, planned in enumerate(jobs):
         if old_defaults and not has_run(planned.config, suffix=_format_name_suffix(planned.label)):
-            config = with_defaults(planned.config, planned.overrides, old_defaults, job_num=planned.hydra_job_num)
+            config = recompose_with_defaults(
+                planned.config, planned.overrides, old_defaults, job_num=planned.hydra_job_num
+            )
             config = _replace_run_settings(config, on_finished=planned.config.run.on_finished)
             jobs[index] = dataclasses.replace(planned, config=config)
     return _assign_unique_folders(jobs)
@@ -235,7 +237,7 @@ def _add_name_suffix(job: Job) -> Job:
     """Append the job's label to its generated run name. An explicit `run.name` is kept."""
     if job.config.run.name is not None:
         return job
-    name = f"{run_label(job.config)}{_format_name_suffix(job.label)}"[:MAX_NAME_BYTES]
+    name = f"{build_run_label(job.config)}{_format_name_suffix(job.label)}"[:MAX_NAME_BYTES]
     return dataclasses.replace(job, config=_replace_run_settings(job.config, name=name))
 
 

@@ -8,7 +8,7 @@ tokens). This module does not import torch, so that a cache can be inspected on 
 Manifest keys:
 
     format, version, dtype      FORMAT, VERSION, DTYPE
-    identity                    see `manifest_identity`
+    identity                    see `compute_manifest_identity`
     vocab_size, eos_id          V; the token after each document (null for `markov`)
     shard_tokens                tokens per full shard
     source                      `kind`, and the settings that identify the corpus
@@ -63,13 +63,13 @@ PARTIAL = ".partial"
 Tokens = NDArray[np.uint16]
 
 
-def manifest_identity(manifest: Mapping[str, Any]) -> str:
+def compute_manifest_identity(manifest: Mapping[str, Any]) -> str:
     """Compute the SHA-256 of a manifest without its `identity`, serialized as compact JSON with sorted keys."""
     content = {key: value for key, value in manifest.items() if key != "identity"}
     return hashlib.sha256(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def partial_path(path: Path) -> Path:
+def get_partial_path(path: Path) -> Path:
     """Return `NAME.partial`, the sibling folder in which a cache is prepared."""
     return path.with_name(path.name + PARTIAL)
 
@@ -316,7 +316,7 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
         raise DataError(f"{file}: unsupported version {manifest.get('version')!r}; expected version {VERSION}.")
     if manifest.get("dtype") != DTYPE:
         raise DataError(f"{file}: unsupported dtype {manifest.get('dtype')!r}; expected {DTYPE}.")
-    if manifest.get("identity") != manifest_identity(manifest):
+    if manifest.get("identity") != compute_manifest_identity(manifest):
         raise DataError(f"{file} was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest
 
@@ -324,7 +324,7 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
 def _format_missing_cache(path: Path, command: str | None) -> str:
     generic_command = f"`llama-c4 prepare … data.cache_dir={path}` with the run's settings"
     hint = generic_command if command is None else f"`{command}`"
-    partial = partial_path(path)
+    partial = get_partial_path(path)
     if partial.exists():
         return f"data.cache_dir={path}: preparation is incomplete ({partial.name}). Finish it with {hint}"
     if path.exists():

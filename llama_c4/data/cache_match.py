@@ -32,7 +32,7 @@ from llama_c4.config.schema import (
     TokenFilesConfig,
 )
 from llama_c4.data.cache import TOKENIZER, TokenCache, TokenSplit
-from llama_c4.data.loading.shuffle_order import GroupOrder, tokens_needed
+from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
 from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.sources.build import (
     OPTIONAL_SETTINGS,
@@ -327,7 +327,7 @@ def find_capacity_error(
     if needed_blocks <= usable_blocks:
         return None
     command = command or (lambda changes: " ".join(["llama-c4 prepare …", *(f"{k}={v}" for k, v in changes.items())]))
-    required_tokens = tokens_needed(data, total_blocks=needed_blocks, context_length=context_length)
+    required_tokens = count_required_tokens(data, total_blocks=needed_blocks, context_length=context_length)
     problem = (
         f"data.cache_dir={cache.path}: the run needs {needed_blocks} blocks of {context_length} targets, but the "
         f"cache's {cache.train.num_tokens} training tokens provide {usable_blocks}"

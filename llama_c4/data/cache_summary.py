@@ -26,7 +26,7 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
     """Return the report lines and the warnings that `prepare` prints."""
     if isinstance(data, MarkovConfig):
         return [], []
-    provenance, lines, warnings = read_provenance(cache.path), list[str](), split_warnings(cache)
+    provenance, lines, warnings = read_provenance(cache.path), list[str](), list_split_warnings(cache)
     if "overlap" in provenance:
         overlap = Overlap(**provenance["overlap"])
     else:
@@ -84,7 +84,7 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
     return lines, warnings
 
 
-def split_warnings(cache: TokenCache) -> list[str]:
+def list_split_warnings(cache: TokenCache) -> list[str]:
     """Return a warning if a cache built by an older version trains on files named as validation or test data."""
     splits = {file["name"]: infer_split(file["name"]) for file in cache.manifest["splits"]["train"]["files"]}
     held_out = [name for name, split in splits.items() if split in ("validation", "test")]

@@ -27,7 +27,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from llama_c4.config.architecture import get_document_token
 from llama_c4.config.errors import DataError, TrainingError
 from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
-from llama_c4.data.cache import TokenCache, manifest_identity
+from llama_c4.data.cache import TokenCache, compute_manifest_identity
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
 
 TOKENS, SEGMENT_ENDS, INFO = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
@@ -144,7 +144,7 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
             np.save(temporary / SEGMENT_ENDS, padded_ends, allow_pickle=False)
             files = {name: _hash_file(temporary / name) for name in (TOKENS, SEGMENT_ENDS)}
             info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
-            info["identity"] = manifest_identity(info)
+            info["identity"] = compute_manifest_identity(info)
             (temporary / INFO).write_text(format_strict_json(info), encoding="utf-8")
             for file in temporary.iterdir():
                 sync_file(file)
@@ -386,7 +386,7 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
 def _check_info(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
     if info.get("version") != VERSION:
         raise DataError(f"{folder / INFO}: unsupported version {info.get('version')!r}; expected version {VERSION}.")
-    if info.get("identity") != manifest_identity(info):
+    if info.get("identity") != compute_manifest_identity(info):
         raise DataError(
             f"{folder / INFO} was edited after it was written. Delete the folder and recreate it with "
             f"`llama-c4 prepare … --fixed-set {folder}`."

@@ -27,7 +27,7 @@ from llama_c4.data.cache import Tokens
 from llama_c4.data.fixed_set_files import TOKENS
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.sources.documents import SourceFile
-from llama_c4.data.sources.split_names import FileSelection, infer_split, relative_names, select_by_name
+from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, infer_split, select_by_name
 from llama_c4.data.sources.text_files import find_files, translate_read_errors
 
 MAGIC, VERSION = 20240520, 1
@@ -231,7 +231,7 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
             f"{validation_location or location}: no validation file found, such as val.bin or fineweb_val_*.bin. "
             "Set data.validation_files=FOLDER, a file or a glob."
         )
-    selection = select_by_name(relative_names(files), explicit=not folder.is_dir())
+    selection = select_by_name(compute_relative_names(files), explicit=not folder.is_dir())
     if preferred := [*folder.glob(TOKENS)] or sorted(folder.glob(_FINEWEB_PATTERNS["train"])):
         selection = FileSelection(train=preferred)
     held_out = {path.resolve() for path in validation}
@@ -249,7 +249,7 @@ def _find_validation(location: str, *, explicit: bool = False) -> list[Path]:
     If the user gave the location as `data.validation_files` (`explicit`), a file or glob is accepted under any name,
     and a folder without such files falls back to its files without a split keyword.
     """
-    folder, names = Path(location).expanduser(), relative_names(_find_token_files(location))
+    folder, names = Path(location).expanduser(), compute_relative_names(_find_token_files(location))
     if explicit and not folder.is_dir():
         return list(names)
     named = [path for path, name in names.items() if infer_split(name) == "validation"]

@@ -39,7 +39,7 @@ class ForwardPasses:
         self._batch: Batch | None = None
         self._compiled: tuple[nn.Module, LossFunction] | None = None
 
-    def losses(self, model: nn.Module) -> dict[str, float]:
+    def compute_losses(self, model: nn.Module) -> dict[str, float]:
         """Return the mean loss of each pass in nats per target, leaving the model and RNG state unchanged."""
         if self._batch is None:
             self._batch = read_blocks(

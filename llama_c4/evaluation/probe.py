@@ -19,7 +19,7 @@ from llama_c4.config.errors import DivergedError
 from llama_c4.evaluation.forward_consistency import ForwardPasses
 from llama_c4.evaluation.validation import ValidationResult
 from llama_c4.evaluation.validator import Validator
-from llama_c4.metrics.records import Record, perplexity, worker_fields
+from llama_c4.metrics.records import Record, build_worker_fields, perplexity
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 T = TypeVar("T")
@@ -38,12 +38,12 @@ class ValidationScope:
     """Which models to validate in a packed run. Single-model runs use the defaults.
 
     Attributes:
-        mean: If True, report the loss of the averaged model. Otherwise report the average of the workers' losses.
-        workers: If True, also report each worker's loss.
+        mean_model: If True, report the loss of the averaged model. Otherwise report the average of the workers' losses.
+        per_worker: If True, also report each worker's loss.
     """
 
-    mean: bool = True
-    workers: bool = False
+    mean_model: bool = True
+    per_worker: bool = False
 
 
 class EpochEndProbe:
@@ -68,7 +68,7 @@ class SubsetProbe(EpochEndProbe):
     def measure(self, engine: _Engine, progress: Progress) -> Record:
         """Validate the current weights, and return a record of kind `validation` with scope `subset`."""
         header = {"kind": "validation", "scope": "subset", **_position_fields(self._plan, progress)}
-        return header | _validation_fields(self._validator.subset, engine, self._models, progress)
+        return header | _validation_fields(self._validator.evaluate_subset, engine, self._models, progress)
 
 
 class TrainingSampleProbe(SubsetProbe):
@@ -80,7 +80,7 @@ class TrainingSampleProbe(SubsetProbe):
     def measure(self, engine: _Engine, progress: Progress) -> Record:
         """Return a record of kind `training_sample`, with the same fields as a validation record."""
         header = {"kind": "training_sample", "scope": "sample", **_position_fields(self._plan, progress)}
-        return header | _validation_fields(self._validator.training_sample, engine, self._models, progress)
+        return header | _validation_fields(self._validator.evaluate_training_sample, engine, self._models, progress)
 
 
 class ConsensusProbe(EpochEndProbe):
@@ -121,7 +121,7 @@ class ForwardConsistencyProbe(EpochEndProbe):
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
         """Return a `forward_agreement` record with the loss of each pass and the largest difference."""
-        losses = self._passes.losses(engine.evaluation_model())
+        losses = self._passes.compute_losses(engine.evaluation_model())
         difference = float(np.ptp(list(losses.values())))  # NaN if any loss is NaN
         if not difference <= self._tolerance:
             formatted_losses = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
@@ -155,7 +155,7 @@ def run_final_validation(
         are None if the reported loss is an average over workers.
     """
     header = {"kind": "final_validation", "scope": "full", **_position_fields(plan, progress)}
-    fields, mean_model_result = _validate(validator.full, engine, models, progress)
+    fields, mean_model_result = _validate(validator.evaluate_full_split, engine, models, progress)
     return header | fields, None if mean_model_result is None else mean_model_result.sums
 
 
@@ -179,13 +179,13 @@ def _validate(
 ) -> tuple[dict[str, Any], ValidationResult | None]:
     """Return the record fields of a validation, and the averaged model's result if it was evaluated."""
     start = time.perf_counter()
-    mean_result = evaluate(engine.evaluation_model(), update=progress.update) if models.mean else None
+    mean_result = evaluate(engine.evaluation_model(), update=progress.update) if models.mean_model else None
     workers: dict[int, ValidationResult | None] = {}
-    if models.workers:
+    if models.per_worker:
         workers = validate_workers(
             lambda model: evaluate(model, update=progress.update),
             engine.worker_models(),
-            are_independent=not models.mean,
+            are_independent=not models.mean_model,
         )
     return summarize_validation(mean_result, workers) | {"seconds": time.perf_counter() - start}, mean_result
 
@@ -241,5 +241,7 @@ def summarize_validation(
         "bits_per_byte": math.fsum(bits) / len(bits) if bits else None,
         "num_targets": results[0].num_targets,
         "num_blocks": results[0].num_blocks,
-        **worker_fields("loss", ((i, math.nan if result is None else result.loss) for i, result in workers.items())),
+        **build_worker_fields(
+            "loss", ((i, math.nan if result is None else result.loss) for i, result in workers.items())
+        ),
     }

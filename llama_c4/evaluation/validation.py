@@ -55,7 +55,7 @@ def choose_subset(num_full_blocks: int, *, subset_blocks: int, seed: int) -> np.
     return np.sort(chosen)
 
 
-def choose_spread_sample(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
+def choose_midpoint_blocks(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
     """Divide the blocks into min(sample_blocks, num_blocks) equal intervals and return their midpoints, as int64."""
     count = min(sample_blocks, num_blocks)
     return (2 * np.arange(count) + 1) * num_blocks // (2 * count)

@@ -17,7 +17,7 @@ from llama_c4.data.loading.indexed_blocks import (
 )
 from llama_c4.evaluation.validation import (
     ValidationResult,
-    choose_spread_sample,
+    choose_midpoint_blocks,
     choose_subset,
     evaluate_batches,
     evaluate_blocks,
@@ -78,7 +78,7 @@ class Validator:
         self._sample_blocks: InMemoryBlocks | None = None
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
-    def subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
+    def evaluate_subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
         """Evaluate the validation subset. See `evaluate_batches` for the errors; `update` is used in their messages."""
         if self._subset_blocks is None:
             self._subset_blocks = self._load_blocks(self._cache.validation, self.subset_indices, self.context_length)
@@ -91,7 +91,7 @@ class Validator:
             update,
         )
 
-    def training_sample(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
+    def evaluate_training_sample(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
         """Evaluate the training sample. The entropy floor is not checked, because training data may be memorized."""
         if self._sample_indices is None:
             raise RuntimeError("evaluation.sampled_train_tokens=null: there is no training sample")
@@ -112,7 +112,7 @@ class Validator:
                 f"tokens in {self._cache.path}. Lower it, or prepare more data."
             )
         if sample_blocks is None:
-            return choose_spread_sample(tokens // length, sample_blocks=self._config.subset_blocks)
+            return choose_midpoint_blocks(tokens // length, sample_blocks=self._config.subset_blocks)
         return select_evenly_spaced_blocks(tokens // length, max_blocks=sample_blocks)
 
     def _evaluate(
@@ -137,7 +137,7 @@ class Validator:
             stop_requested=self._stop_requested,
         )
 
-    def full(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
+    def evaluate_full_split(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
         """Evaluate the full validation split in order. Raises the errors of `evaluate_batches`."""
         split = self._cache.validation
         return evaluate_blocks(

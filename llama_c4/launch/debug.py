@@ -64,9 +64,9 @@ class DebugCluster:
     def _run(self, folder: Path, status: SlotStatus) -> None:
         attempt = begin(folder, status.stage, status.slot, job=None)
         result = perform(attempt)
-        attempt.write(result)
+        attempt.write_result(result)
         if result.state == "stopped":
-            raise SystemExit(result.code)
+            raise SystemExit(result.exit_code)
 
 
 def _is_alive(paths: SlotPaths) -> bool:

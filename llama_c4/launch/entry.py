@@ -17,7 +17,7 @@ from pathlib import Path
 from llama_c4.launch.allocation import limit_threads, read_allocated_cores
 from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, was_cancelled
 from llama_c4.launch.paths import SlotPaths, read_record
-from llama_c4.launch.slurm.requeue import count_timeout, read_restart_count, requeue
+from llama_c4.launch.slurm.requeue import read_restart_count, record_timeout_and_check_limit, requeue
 from llama_c4.launch.stages import SUCCESSFUL
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
@@ -82,7 +82,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     limit_threads(read_allocated_cores(environ), os.environ)
     restarts, max_restarts = read_restart_count(environ), attempt.submission.resources.restarts or 0
     result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
-    attempt.write(result)
+    attempt.write_result(result)
     if result.state == "stopped":
         result = _requeue_or_fail(attempt, result, task_id, restarts=restarts, max_restarts=max_restarts)
     _exit_with(result)
@@ -95,12 +95,12 @@ def _requeue_or_fail(
     if restarts >= max_restarts:
         failure = _fail_at_restart_limit(restarts)
     else:
-        reason = count_timeout(attempt, job_id) or requeue(job_id)
+        reason = record_timeout_and_check_limit(attempt, job_id) or requeue(job_id)
         if not reason:
             logger.info("SLURM will restart this job unless it is cancelled")
             return result
-        failure = AttemptResult("failed", reason, result.code)
-    attempt.write(failure)
+        failure = AttemptResult("failed", reason, result.exit_code)
+    attempt.write_result(failure)
     logger.error(failure.reason)
     return failure
 
@@ -130,7 +130,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     attempt = begin(args.folder, args.stage, args.slot, job=None, device=args.device)
     _log_attempt(attempt)
     result = perform(attempt)
-    attempt.write(result)
+    attempt.write_result(result)
     _exit_with(result)
 
 
@@ -162,8 +162,8 @@ def _log_attempt(attempt: Attempt) -> None:
 
 def _exit_with(result: AttemptResult) -> None:
     sys.stdout.flush()
-    if result.code:
-        raise SystemExit(result.code)
+    if result.exit_code:
+        raise SystemExit(result.exit_code)
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ def enqueue(folder: Path, stages: Sequence[Stage], *, cluster: str, is_alive: Is
         }
         slots = [s.slot for s in stage_statuses if s.state not in (*DONE, "running") and s.slot not in queued]
         if slots:
-            submission = create_submission(folder, stage, slots, cluster=cluster, code=code_hash)
+            submission = create_submission(folder, stage, slots, cluster=cluster, source_hash=code_hash)
             record_submitting(folder, submission)
             record_event(folder, "submitted", submission, job=None)
 

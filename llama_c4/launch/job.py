@@ -37,7 +37,7 @@ class AttemptResult:
 
     state: SlotState
     reason: str = ""
-    code: int = 0
+    exit_code: int = 0
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Attempt:
     submission: Submission
     record: SlotRecord
 
-    def write(self, result: AttemptResult) -> None:
+    def write_result(self, result: AttemptResult) -> None:
         """Write the attempt's result to the job's record."""
         write_record(self.paths, dataclasses.replace(self.record, state=result.state, reason=result.reason))
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import build_job_environment, find_temporary_cache_variables, limit_threads
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, set_final_state
-from llama_c4.launch.local_gpus import build_gpu_environment, visible_gpus
+from llama_c4.launch.local_gpus import build_gpu_environment, list_visible_gpus
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_stages, read_manifest
 from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import SlotPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
@@ -42,7 +42,7 @@ class LocalCluster:
     is_local = True
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
-        num_gpus = len(visible_gpus())
+        num_gpus = len(list_visible_gpus())
         return [
             f"{stage.name}: {stage.resources.describe(field)}: this machine has {num_gpus} GPUs. Request fewer."
             for stage in stages
@@ -131,11 +131,11 @@ class _Queue:
     def __init__(self, folder: Path, stages: Sequence[Stage]) -> None:
         self._folder, self._stages = folder, stages
         self._children: dict[JobKey, tuple[subprocess.Popen[bytes], int]] = {}
-        gpus = visible_gpus()
+        gpus = list_visible_gpus()
         gpus_per_job = max([stage.resources.num_gpus or 1 for stage in stages], default=1)
-        self._gpus = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
+        self._gpu_groups = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
         job_limits = [stage.resources.slots for stage in stages if stage.resources.slots is not None]
-        self._num_devices = max(job_limits) if job_limits else max(1, len(self._gpus))
+        self._num_devices = max(job_limits) if job_limits else max(1, len(self._gpu_groups))
         if job_gib := max((stage.resources.mem_gb or 0 for stage in stages), default=0):
             total_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
             self._num_devices = max(1, min(self._num_devices, int(total_gib / job_gib)))
@@ -218,8 +218,8 @@ class _Queue:
         environment = {k: v for k, v in os.environ.items() if k not in temporary_caches} | build_job_environment(
             stage.resources
         )
-        if self._gpus:
-            environment |= build_gpu_environment(self._gpus[device % len(self._gpus)])
+        if self._gpu_groups:
+            environment |= build_gpu_environment(self._gpu_groups[device % len(self._gpu_groups)])
         limit_threads(stage.resources.cpus or max(1, count_usable_cores() // self._num_devices), environment)
         return environment
 

@@ -13,7 +13,7 @@ from llama_c4.runtime.hardware.nvidia_driver import parse_visible_devices
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
 
-def visible_gpus() -> list[str]:
+def list_visible_gpus() -> list[str]:
     """List the GPUs named in the environment, or else all NVIDIA GPUs, counting each MIG instance separately."""
     has_nvidia = shutil.which("nvidia-smi") is not None
     if HIP in os.environ and not has_nvidia:

@@ -76,7 +76,13 @@ class Submission:
 
 
 def create_submission(
-    folder: Path, stage: Stage, slots: Sequence[int], *, cluster: str, code: str, slurm_cluster: str | None = None
+    folder: Path,
+    stage: Stage,
+    slots: Sequence[int],
+    *,
+    cluster: str,
+    source_hash: str,
+    slurm_cluster: str | None = None,
 ) -> Submission:
     """Create a uniquely named submission of some of a stage's jobs."""
     prefix = "".join(c if c.isalnum() or c in "._-" else "-" for c in stage.resources.name or folder.resolve().name)
@@ -90,7 +96,7 @@ def create_submission(
         condition=stage.condition,
         resources=stage.resources,
         slots=tuple(slots),
-        code=code,
+        code=source_hash,
         cwd=str(Path.cwd()),
         slurm_cluster=slurm_cluster,
     )

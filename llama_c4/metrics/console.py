@@ -20,7 +20,7 @@ from rich.text import Text
 
 from llama_c4.config.formatting import format_duration
 from llama_c4.log import get_logger
-from llama_c4.metrics.console_text import TimeLeft, format_number, format_record
+from llama_c4.metrics.console_text import RemainingTimeEstimator, format_number, format_record
 from llama_c4.metrics.formatting import format_compact
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.sinks import FINAL, TRAINING, Display
@@ -161,7 +161,7 @@ class PlainSink:
         self._plan = plan
         self._final_targets = final_targets
         self._timestamp = timestamp
-        self._time_left = TimeLeft(plan.total_targets, final_targets)
+        self._time_left = RemainingTimeEstimator(plan.total_targets, final_targets)
 
     def write(self, record: Record) -> None:
         self._time_left.add(record)
@@ -196,7 +196,7 @@ class BarSink:
     def __init__(self, stream: GuardedStream, *, plan: TrainingPlan, final_targets: int = 0) -> None:
         self._plan = plan
         self._console = Console(file=stream.as_file(), force_terminal=True, highlight=False, emoji=False)
-        self._time_left = TimeLeft(plan.total_targets, final_targets)
+        self._time_left = RemainingTimeEstimator(plan.total_targets, final_targets)
         self._train: Record | None = None
         self._validation: Record | None = None
         self._phase = "startup"
@@ -237,7 +237,7 @@ class BarSink:
             validation=self._validation,
             phase=self._phase,
             seconds_left=self._time_left.seconds_left(self._targets),
-            can_draw=not self._console.options.ascii_only,
+            supports_unicode=not self._console.options.ascii_only,
         )
 
 
@@ -250,7 +250,7 @@ def render_bar(
     validation: Record | None,
     phase: str,
     seconds_left: float | None,
-    can_draw: bool = True,
+    supports_unicode: bool = True,
 ) -> Text:
     """Render the progress bar in at most `width` cells, dropping the least important fields first.
 
@@ -258,7 +258,7 @@ def render_bar(
         train: The latest training record.
         validation: The latest validation record.
         seconds_left: Estimated remaining time; None is shown as a dash.
-        can_draw: Whether the terminal supports box-drawing characters.
+        supports_unicode: Whether the terminal supports box-drawing characters.
     """
     fraction = targets / plan.total_targets
     fields = [
@@ -276,4 +276,4 @@ def render_bar(
         ]
     fields.append((2, f"{format_duration(seconds_left)} left"))
     label = "" if phase == TRAINING else phase
-    return render_progress_line(fraction, fields, width=width, label=label, supports_unicode=can_draw)
+    return render_progress_line(fraction, fields, width=width, label=label, supports_unicode=supports_unicode)

@@ -20,7 +20,7 @@ def format_number(value: float | None, format_spec: str) -> str:
     return MISSING if value is None else format(value, format_spec)
 
 
-class TimeLeft:
+class RemainingTimeEstimator:
     """Estimates the remaining time of a run.
 
     The training time is extrapolated from the wall-clock throughput since the first record; that throughput includes

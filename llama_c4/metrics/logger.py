@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from llama_c4.metrics.best_validation import BestTracker
-from llama_c4.metrics.records import Record, check_record, to_strict, worker_fields
+from llama_c4.metrics.records import Record, build_worker_fields, check_record, to_strict
 from llama_c4.metrics.sinks import TRAINING, Display, ExternalSink, JsonlSink, Sink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.metrics.window import StepOutcome, Window
@@ -140,8 +140,8 @@ class RunLogger:
             "elapsed_seconds": elapsed,
             "peak_memory_bytes": self._memory.peak_bytes,
             **outcome.details(),
-            **worker_fields("loss", enumerate(window.worker_losses)),
-            **worker_fields("grad_norm", enumerate(window.worker_grad_norms)),
+            **build_worker_fields("loss", enumerate(window.worker_losses)),
+            **build_worker_fields("grad_norm", enumerate(window.worker_grad_norms)),
         }
         self._last_training_seconds, self._last_elapsed_seconds = training, elapsed
         return record

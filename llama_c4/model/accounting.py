@@ -70,7 +70,7 @@ def num_parameters(config: ModelConfig) -> int:
     return config.vocab_size * hidden + config.num_layers * per_layer + hidden
 
 
-def num_non_embedding(config: ModelConfig) -> int:
+def num_non_embedding_parameters(config: ModelConfig) -> int:
     """Count the non-embedding parameters, which some papers report as the model size."""
     if isinstance(config, SpeedrunConfig):
         return num_parameters(config) - speedrun_layout.num_embedding_parameters(config)
@@ -145,7 +145,7 @@ def estimate_memory_bytes(
     element_bytes = 8 if precision == "float64" else 4
     concurrent_workers = num_workers if batch_workers else 1
     tokens, parameters = concurrent_workers * micro_batch_size * config.context_length, num_parameters(config)
-    embeddings = parameters - num_non_embedding(config)
+    embeddings = parameters - num_non_embedding_parameters(config)
     persistent_bytes = element_bytes * (4 * num_workers * parameters + concurrent_workers * embeddings)
     if precision == "bfloat16":
         persistent_bytes += 2 * concurrent_workers * parameters
@@ -186,7 +186,7 @@ def estimate_evaluation_bytes(
     if isinstance(config, SpeedrunConfig):
         layer_bytes = (
             batch_size
-            * speedrun_layout.piece_length(config, context_length)
+            * speedrun_layout.choose_subsequence_length(config, context_length)
             * (19 * residual_bytes + 4 * intermediate_bytes)
         )
     else:
@@ -206,7 +206,7 @@ def _activation_bytes_per_token(
 ) -> float:
     """Return the bytes of activations saved for backward per token."""
     if isinstance(config, SpeedrunConfig):
-        num_values = speedrun_layout.activations_per_token(
+        num_values = speedrun_layout.estimate_activations_per_token(
             config, is_bfloat16=precision == "bfloat16", recompute=recompute
         )
         return num_values * (8 if precision == "float64" else 4)
@@ -218,7 +218,7 @@ def _activation_bytes_per_token(
     return saved_values * (CPU_BFLOAT16_BYTES if is_cpu_bfloat16 else SAVED_BYTES[precision]) + mask_bytes
 
 
-def additional_memory_bytes(
+def estimate_additional_memory_bytes(
     config: ModelConfig,
     trainer: TrainerConfig,
     measured: Collection[str],

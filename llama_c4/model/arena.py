@@ -72,7 +72,7 @@ class ArenaLayout:
         columns = self.slices[name]
         return storage[:, columns.offset : columns.offset + columns.size].unflatten(1, columns.shape)
 
-    def worker(self, storage: Tensor, index: int) -> dict[str, Tensor]:
+    def worker_views(self, storage: Tensor, index: int) -> dict[str, Tensor]:
         """Return views of one worker's tensors, by name."""
         return {name: self.view(storage, name)[index] for name in self.slices}
 
@@ -145,7 +145,7 @@ class Arena:
 
     def _worker_model(self, index: int) -> Llama:
         memo = {id(shared): shared for shared in (self.model.config, *self.model.buffers())}
-        weights, gradients = (self.layout.worker(s, index) for s in (self.parameters, self.gradients))
+        weights, gradients = (self.layout.worker_views(s, index) for s in (self.parameters, self.gradients))
         for name, p in self.model.named_parameters():
             memo[id(p)] = row_parameter = nn.Parameter(weights[name])
             row_parameter.grad = gradients[name]

@@ -27,7 +27,7 @@ class Backend(NamedTuple):
 
     The scale is omitted if `fold` multiplies it into the weights of the next projection.
     """
-    normalize_last: Callable[[Tensor, Tensor, float], Tensor]
+    normalize_final: Callable[[Tensor, Tensor, float], Tensor]
     """The final RMSNorm, which always applies the scale."""
     fold: Callable[[Tensor, Tensor], Tensor]
     """Folds the norm scale into a projection: (weights [..., m, C], scale [..., 1, C]) → weights.

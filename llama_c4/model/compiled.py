@@ -29,7 +29,7 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
         return full_loss
     if not isinstance(model, LanguageModel):
         return compile_for_shape(full_loss, shape=shape, mode=mode)
-    subsequence_shape = (*shape[:-1], model.piece_length(shape[-1]))
+    subsequence_shape = (*shape[:-1], model.subsequence_length(shape[-1]))
     if model.loss_impl != "chunked" and subsequence_shape == shape:
         return compile_for_shape(full_loss, shape=shape, mode=mode)
     compiled_hidden = compile_for_shape(model.hidden, shape=subsequence_shape, mode=mode)
@@ -41,7 +41,7 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
     )
 
     def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
-        return model.loss_from_hidden(model.hidden_in_pieces(tokens, compiled_hidden), targets, kernels=kernels)
+        return model.loss_from_hidden(model.hidden_by_subsequence(tokens, compiled_hidden), targets, kernels=kernels)
 
     return loss_sum
 

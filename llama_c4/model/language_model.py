@@ -24,8 +24,8 @@ from llama_c4.model.ops.cross_entropy import (
     AnyLossImpl,
     ChunkKernels,
     Softcap,
+    compute_token_losses,
     cross_entropy_sum,
-    target_losses,
 )
 from llama_c4.model.ops.linear import linear
 
@@ -68,11 +68,11 @@ class LanguageModel(nn.Module, ABC):
     def hidden(self, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
 
-    def piece_length(self, length: int) -> int:
-        """Return the length of the subsequences that `hidden_in_pieces` splits a sequence of this length into."""
+    def subsequence_length(self, length: int) -> int:
+        """Return the length of the subsequences that `hidden_by_subsequence` splits a sequence of this length into."""
         return length
 
-    def hidden_in_pieces(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
+    def hidden_by_subsequence(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
         """Compute the final hidden states with `hidden`, which is `self.hidden` or a compiled version of it.
 
         A model with a bounded receptive field may split long sequences into overlapping subsequences to save memory.
@@ -112,7 +112,7 @@ class LanguageModel(nn.Module, ABC):
         Returns:
             A scalar, or one sum per worker, [N]. If all targets are ignored, the loss and its gradients are 0.
         """
-        return self.loss_from_hidden(self.hidden_in_pieces(tokens, self.hidden), targets)
+        return self.loss_from_hidden(self.hidden_by_subsequence(tokens, self.hidden), targets)
 
     def loss_from_hidden(self, hidden: Tensor, targets: Tensor, *, kernels: ChunkKernels = EAGER_KERNELS) -> Tensor:
         """Compute `loss_sum` from the final hidden states, [..., T, C]."""
@@ -131,8 +131,8 @@ class LanguageModel(nn.Module, ABC):
             Losses [..., T], with NaN where the target is -100. The other entries add up to `loss_sum`.
         """
         with torch.no_grad():
-            return target_losses(
-                self.hidden_in_pieces(tokens, self.hidden), self.output_head, targets, cap=self.softcap
+            return compute_token_losses(
+                self.hidden_by_subsequence(tokens, self.hidden), self.output_head, targets, cap=self.softcap
             )
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:

@@ -87,7 +87,7 @@ class Llama(LanguageModel):
         self.layers = nn.ModuleList(
             TransformerLayer(config, new_parameter, backend=backend) for _ in range(config.num_layers)
         )
-        self.norm = RMSNorm(config.hidden_size, new_parameter, eps=config.norm_eps, normalize=backend.normalize_last)
+        self.norm = RMSNorm(config.hidden_size, new_parameter, eps=config.norm_eps, normalize=backend.normalize_final)
         self.rotary = RotaryTable(
             length=config.context_length, head_size=head_size, theta=config.rope_theta, device=device, dtype=dtype
         )

@@ -49,12 +49,12 @@ from llama_c4.model.speedrun_layout import (
     GROUPS,
     HEADS,
     LAYERS,
-    PLANES,
-    REMOVED_MLP,
+    NUM_VALUE_EMBEDDINGS,
+    UNUSED_MLP_INDEX,
     bank_lr_multipliers,
+    choose_subsequence_length,
     head_sizes,
     parameter_shapes,
-    piece_length,
     receptive_field,
 )
 from llama_c4.runtime.seeding import make_generator
@@ -109,7 +109,7 @@ class Speedrun(LanguageModel):
         super().__init__()
         device, head_size = torch.device(device), config.hidden_size // HEADS
         self._config, self.loss_impl = config, loss
-        self.in_blocks = attention == "flex"
+        self.uses_flex_attention = attention == "flex"
         self.banks = bank_lr_multipliers()
         self.attend: CausalAttention = build_attention(
             attention, device=device, dtype=products or dtype, head_size=head_size, masked=True
@@ -127,7 +127,9 @@ class Speedrun(LanguageModel):
 
     def hidden(self, tokens: Tensor) -> Tensor:
         x0 = rms_norm(self._smear(F.embedding(tokens, self.lm_head.mT)))
-        offsets = self.config.vocab_size * torch.arange(PLANES, device=tokens.device).view(-1, *(1,) * tokens.dim())
+        offsets = self.config.vocab_size * torch.arange(NUM_VALUE_EMBEDDINGS, device=tokens.device).view(
+            -1, *(1,) * tokens.dim()
+        )
         saved = {f"ve {i}": e for i, e in enumerate(F.embedding(tokens + offsets, self.value_embeds))}
         saved |= {"x0": x0, "gates 0": self._gates(0, x0)}
         context, x = self._build_context(tokens), x0
@@ -141,13 +143,13 @@ class Speedrun(LanguageModel):
         x, saved["b10"] = self.maybe_checkpoint(self._last_layer, x, dict(saved), context)
         return rms_norm(self.maybe_checkpoint(self._final_mix, x, saved))
 
-    def piece_length(self, length: int) -> int:
-        return piece_length(self.config, length)
+    def subsequence_length(self, length: int) -> int:
+        return choose_subsequence_length(self.config, length)
 
-    def hidden_in_pieces(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
+    def hidden_by_subsequence(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
         # Splitting is exact up to rounding: subsequences overlap by the receptive field, and RoPE is relative.
         length = tokens.shape[-1]
-        size = self.piece_length(length)
+        size = self.subsequence_length(length)
         if size == length:
             return hidden(tokens)
         outputs = []
@@ -173,7 +175,7 @@ class Speedrun(LanguageModel):
 
     def _layer(self, layer: int, x: Tensor, saved: SavedActivations, context: ForwardContext) -> Tensor:
         """Apply one of the layers 0 to 9 to the residual stream."""
-        resid, post = (lambdas[2 * layer : 2 * layer + 2] for lambdas in (context.resid, context.post))
+        resid, post = (lambdas[2 * layer : 2 * layer + 2] for lambdas in (context.resid_lambdas, context.post_lambdas))
         if layer == 6:
             x = x + torch.sigmoid(context.scalars[2 * LAYERS + 1]) * select_gates(saved, (1, SKIP_GATE)) * saved["c3"]
         else:
@@ -184,7 +186,7 @@ class Speedrun(LanguageModel):
                 x = x + post[0] * self._attention(layer, attention_input, value_embedding, saved, context)
             if layer in X0_GATES:
                 x = x + select_gates(saved, X0_GATES[layer]) * saved["x0"]
-        if layer == REMOVED_MLP:
+        if layer == UNUSED_MLP_INDEX:
             return resid[1] * x
         mlp_input = rms_norm(x)
         x = resid[1] * x + post[1] * apply_mlp(layer, mlp_input, context)
@@ -218,7 +220,7 @@ class Speedrun(LanguageModel):
 
     def _value_embedding(self, layer: int, attention_input: Tensor, saved: SavedActivations) -> Tensor | None:
         """Return the layer's gated value embedding, [..., T, 6, value size], or None if it has none."""
-        table = ATTENTION[layer].plane
+        table = ATTENTION[layer].value_embedding_index
         if table is None:
             return None
         embedded = saved[f"ve {table}"]
@@ -234,15 +236,15 @@ class Speedrun(LanguageModel):
 
     def _build_context(self, tokens: Tensor) -> ForwardContext:
         dtype = torch.promote_types(self.lm_head.dtype, torch.float32)
-        use_block_mask = self.in_blocks and torch.compiler.is_compiling()
+        use_block_mask = self.uses_flex_attention and torch.compiler.is_compiling()
         return ForwardContext(
             build_attention_inputs(tokens, self.config, dtype=dtype, use_block_mask=use_block_mask),
-            keys=self.qk_bank.split(6),
-            values=self.vo_bank.unbind(),
-            mlps=self.mlp_bank.flatten(0, 1).unbind(),
+            qk_weights=self.qk_bank.split(6),
+            vo_weights=self.vo_bank.unbind(),
+            mlp_weights=self.mlp_bank.flatten(0, 1).unbind(),
             scalars=self.scalars.unbind(),
-            resid=self.resid_lambdas.flatten().unbind(),
-            post=self.post_lambdas.flatten().unbind(),
+            resid_lambdas=self.resid_lambdas.flatten().unbind(),
+            post_lambdas=self.post_lambdas.flatten().unbind(),
         )
 
 

@@ -60,21 +60,22 @@ class ForwardContext(NamedTuple):
 
     Attributes:
         attention_inputs: Inputs for each kind of attention layer.
-        keys: Query and key weights of each attention layer, [6, C/3, C].
-        values: Alternating value and output weights, [C, C].
-        mlps: Alternating up and down projections, [F, C].
+        qk_weights: Query and key weights of each attention layer, [6, C/3, C].
+        vo_weights: Alternating value and output weights, [C, C].
+        mlp_weights: Alternating up and down projections, [F, C].
         scalars: Two attention scales per layer (QKV, output), then the smearing weight and the skip connection's logit.
-        resid: Two scales of the residual stream per layer, applied before adding the attention and the MLP output.
-        post: Two scales per layer, for the attention output and the MLP output.
+        resid_lambdas: Two scales of the residual stream per layer, applied before adding the attention and the MLP
+            output.
+        post_lambdas: Two scales per layer, for the attention output and the MLP output.
     """
 
     attention_inputs: dict[str, AttentionInputs]
-    keys: tuple[Tensor, ...]
-    values: tuple[Tensor, ...]
-    mlps: tuple[Tensor, ...]
+    qk_weights: tuple[Tensor, ...]
+    vo_weights: tuple[Tensor, ...]
+    mlp_weights: tuple[Tensor, ...]
     scalars: tuple[Tensor, ...]
-    resid: tuple[Tensor, ...]
-    post: tuple[Tensor, ...]
+    resid_lambdas: tuple[Tensor, ...]
+    post_lambdas: tuple[Tensor, ...]
 
 
 SavedActivations = dict[str, Tensor]
@@ -103,8 +104,8 @@ def apply_attention(
     inputs, (key_size, value_size) = context.attention_inputs[kind], head_sizes(config, layer)
 
     # Fused QKV projection. Layers with small heads use only part of each head's rows in the bank.
-    w_qk = context.keys[bank_index].view(2 * HEADS, -1, x.shape[-1])[:, :key_size].flatten(0, 1)
-    w_v, w_out = context.values[2 * bank_index : 2 * bank_index + 2]
+    w_qk = context.qk_weights[bank_index].view(2 * HEADS, -1, x.shape[-1])[:, :key_size].flatten(0, 1)
+    w_v, w_out = context.vo_weights[2 * bank_index : 2 * bank_index + 2]
     w_v = w_v.view(HEADS, -1, x.shape[-1])[:, :value_size].flatten(0, 1)
     qkv = linear(x, torch.cat((w_qk, w_v))) * context.scalars[2 * layer]
     qk = qkv[..., : len(w_qk)].unflatten(-1, (-1, key_size))  # [..., T, 12, K]
@@ -197,7 +198,7 @@ def rms_norm(x: Tensor) -> Tensor:
 
 def apply_mlp(index: int, x: Tensor, context: ForwardContext) -> Tensor:
     """Apply the squared-ReLU MLP at the given index of `mlp_bank`."""
-    up, down = context.mlps[2 * index : 2 * index + 2]
+    up, down = context.mlp_weights[2 * index : 2 * index + 2]
     return linear(F.relu(linear(x, up)).square(), down.mT)
 
 

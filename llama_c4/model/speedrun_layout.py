@@ -14,9 +14,9 @@ from llama_c4.config.schema import SpeedrunConfig
 
 HEADS, LAYERS, GROUPS, GATE_CHANNELS = 6, 11, 12, 12
 """Attention heads, layers, channel groups in the final mixing, and input channels of the small gates."""
-PLANES = 4
+NUM_VALUE_EMBEDDINGS = 4
 """Number of value embedding tables."""
-REMOVED_MLP = 7
+UNUSED_MLP_INDEX = 7
 """Unused index of `mlp_bank`: layer 7 has no MLP, and layer 8 uses indices 8 and 11."""
 
 
@@ -36,15 +36,15 @@ class AttentionLayer(NamedTuple):
     """Configuration of one attention layer.
 
     Attributes:
-        slot: Index into `qk_bank` and `vo_bank`.
+        bank_index: Index into `qk_bank` and `vo_bank`.
         kind: "narrow" has head size D/2. "wide" has head size D and the long window. "paired" has queries and keys of
             size D/2 and values of size D, and each head also attends to the keys of a partner head.
-        plane: Index of the value embedding that is added to the values, or None.
+        value_embedding_index: Index of the value embedding that is added to the values, or None.
     """
 
-    slot: int
+    bank_index: int
     kind: Literal["narrow", "wide", "paired"]
-    plane: int | None = None
+    value_embedding_index: int | None = None
 
 
 ATTENTION = {
@@ -72,7 +72,7 @@ def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
         "vo_bank": (2 * len(ATTENTION), hidden_size, hidden_size),
         "mlp_bank": (LAYERS + 1, 2, intermediate_size, hidden_size),
         "lm_head": (hidden_size, vocab_size),
-        "value_embeds": (PLANES * vocab_size, hidden_size),
+        "value_embeds": (NUM_VALUE_EMBEDDINGS * vocab_size, hidden_size),
         "smear_gate": (1, GATE_CHANNELS),
         "ve_gate_bank": (3, HEADS, GATE_CHANNELS),
         "scalars": (2 * LAYERS + 2,),
@@ -91,7 +91,7 @@ def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
 
 def bank_lr_multipliers() -> dict[str, tuple[float, ...]]:
     """Return each matrix's learning-rate multiplier in modded-nanogpt: 2 for down projections, 0 if unused, else 1."""
-    mlp = [(0.0, 0.0) if index == REMOVED_MLP else (1.0, 2.0) for index in range(LAYERS + 1)]
+    mlp = [(0.0, 0.0) if index == UNUSED_MLP_INDEX else (1.0, 2.0) for index in range(LAYERS + 1)]
     return {
         "qk_bank": (1.0,) * 6 * len(ATTENTION),
         "vo_bank": (1.0,) * 2 * len(ATTENTION),
@@ -133,7 +133,7 @@ def attention_macs_per_token(config: SpeedrunConfig) -> int:
     return sum(HEADS * keys * sum(head_sizes(config, layer)) for layer, keys in num_keys.items())
 
 
-def activations_per_token(config: SpeedrunConfig, *, is_bfloat16: bool, recompute: bool) -> float:
+def estimate_activations_per_token(config: SpeedrunConfig, *, is_bfloat16: bool, recompute: bool) -> float:
     """Estimate the peak activation memory per token during training, in float32 values.
 
     The estimate includes the attention masks, which fused attention converts to floats and saves for backward. Each
@@ -154,7 +154,7 @@ def receptive_field(config: SpeedrunConfig) -> int:
     return 1 + sum(long if layer.kind == "wide" else short for layer in ATTENTION.values())
 
 
-def piece_length(config: SpeedrunConfig, length: int) -> int:
+def choose_subsequence_length(config: SpeedrunConfig, length: int) -> int:
     """Return the length of the overlapping subsequences that a long sequence is split into, or `length` if not split.
 
     Subsequences overlap by the receptive field, which adds at most 25% to the work. `segment_cap` affects only inputs

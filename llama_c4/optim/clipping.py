@@ -37,7 +37,7 @@ def gradient_norm(gradients: Sequence[Tensor]) -> Tensor:
     return torch.linalg.vector_norm(norms.double())
 
 
-def gradient_norms(gradients: Tensor) -> Tensor:
+def compute_worker_gradient_norms(gradients: Tensor) -> Tensor:
     """Compute each worker's gradient norm as in `gradient_norm`: [N, D] → float64 [N]."""
     return torch.stack([torch.linalg.vector_norm(torch.cat(_chunk_norms(row)).double()) for row in gradients])
 
@@ -52,7 +52,7 @@ def _chunk_norms(flat: Tensor) -> list[Tensor]:
     return [torch.linalg.vector_norm(chunks, dim=1) for chunks in chunk_matrices]
 
 
-def clip_scale(norm: Tensor, threshold: float | Tensor) -> Tensor:
+def compute_clip_scale(norm: Tensor, threshold: float | Tensor) -> Tensor:
     """Compute the clipping factor min(1, threshold / (norm + 1e-6)). An infinite threshold disables clipping."""
     return (threshold / (norm + CLIP_EPS)).clamp(max=1.0)
 

@@ -51,11 +51,11 @@ def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets
         batch_tokens: Targets per full update, the unit of `warmup_steps`.
         total_targets: Length of the run, `TrainingPlan.total_targets`.
     """
-    warmup = warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
+    warmup = compute_warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return SCHEDULES[type(config)](config, warmup, total_targets)
 
 
-def warmup_targets(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
+def compute_warmup_targets(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
     """Return the exact warm-up length in targets: warmup_steps · batch_tokens, or warmup_fraction · total."""
     if config.warmup_steps is not None:
         return Fraction(config.warmup_steps * batch_tokens)
@@ -149,7 +149,7 @@ def last_extensible_target(config: LrScheduleConfig, *, batch_tokens: int, total
         return None
     if isinstance(config, ConstantConfig) or config.decay_fraction == 0:
         return total_targets
-    warmup = warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
+    warmup = compute_warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return min(
         math.floor(compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total_targets)),
         total_targets,

@@ -25,7 +25,7 @@ def rescale_steps(config: MatrixConfig, num_updates: int | None) -> MatrixConfig
     return cast("MatrixConfig", dataclasses.replace(cast("Any", config), **counts, rescaled_from=None))
 
 
-def momentum_at(step: int, config: ScheduledMomentumConfig) -> float:
+def compute_momentum(step: int, config: ScheduledMomentumConfig) -> float:
     """Return the momentum: linear from `momentum_start` to `momentum` during warm-up, and back during cool-down.
 
     Args:

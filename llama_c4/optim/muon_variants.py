@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.schema import AnvilConfig, MatrixConfig, MuonConfig, NorMuonConfig, SpeedrunOptimConfig
-from llama_c4.optim.momentum_schedule import momentum_at
+from llama_c4.optim.momentum_schedule import compute_momentum
 from llama_c4.optim.orthogonalization import (
     ANVIL,
     NEWTON_SCHULZ,
@@ -108,7 +108,9 @@ class NorMuon:
         return {"momentum": tuple(p.shape), "lane_energy": _second_moment_shape(p, longer=True)}
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], momentum_at(step, self._config))
+        nesterov = _nesterov_momentum(
+            grads, [state["momentum"] for state in states], compute_momentum(step, self._config)
+        )
         x = normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
         u = orthogonalize(x, POLAR_EXPRESS, dtype=_resolve_dtype(self._config.orthogonalize_in, x))
         return _unstack(normalize_by_second_moment(u, states, grads, dim=-2, beta=self._config.beta2), grads)
@@ -137,7 +139,7 @@ class Anvil:
         return {"fast": tuple(p.shape), "slow": tuple(p.shape), "lane_energy": moment_shape}
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        config, mu = self._config, momentum_at(step, self._config)
+        config, mu = self._config, compute_momentum(step, self._config)
         is_engaged = config.engage_step is not None and step >= config.engage_step
         weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
         fast, slow = ([state[key] for state in states] for key in ("fast", "slow"))

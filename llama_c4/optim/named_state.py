@@ -26,7 +26,7 @@ def is_built_in(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(optimizer, torch.optim.AdamW) or "semantics" in optimizer.param_groups[0]
 
 
-def named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
+def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
     """Return the class name, rule settings and per-parameter state. Only step counts are copied, to the CPU."""
     parameters = {
         name: {key: _to_cpu(value) if key == "step" else value for key, value in optimizer.state[p].items()}

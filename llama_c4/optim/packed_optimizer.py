@@ -96,7 +96,7 @@ class LocalOptimizers:
         return chain.from_iterable(optimizer.param_groups for optimizer in self._optimizers)
 
     @property
-    def first(self) -> torch.optim.Optimizer:
+    def first_optimizer(self) -> torch.optim.Optimizer:
         """The optimizer of worker 0. All workers use the same class and kernel."""
         return self._optimizers[0]
 
@@ -126,7 +126,7 @@ class LocalOptimizers:
         return [int(states[0]["step"]) for states in map(_group_states, self._optimizers)]
 
     def worker_state(self, worker: int, split_row: SplitRow) -> dict[str, Any]:
-        """Return one worker's state in the format of `named_state.named_optimizer_state`.
+        """Return one worker's state in the format of `named_state.build_named_optimizer_state`.
 
         Args:
             split_row: Splits the worker's row of a storage into named tensors.
@@ -167,9 +167,9 @@ class LocalOptimizers:
                 tensor.copy_(states[name][moment])
             else:
                 tensor.zero_()
-        self._set_count(worker, step_counts.pop() if step_counts else 0)
+        self._set_step_count(worker, step_counts.pop() if step_counts else 0)
 
-    def _set_count(self, worker: int, count: int) -> None:
+    def _set_step_count(self, worker: int, count: int) -> None:
         for state in _group_states(self._optimizers[worker]):
             step = state["step"]
             state["step"] = step.fill_(count) if isinstance(step, Tensor) else count
@@ -211,7 +211,7 @@ class LocalOptimizers:
         for name, storage in self.storages.items():
             storage.copy_(saved["storages"][name])
         for worker, count in enumerate(saved["counts"]):
-            self._set_count(worker, count)
+            self._set_step_count(worker, count)
 
 
 def _group_states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:

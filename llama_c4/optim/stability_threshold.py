@@ -43,7 +43,7 @@ THRESHOLDS: dict[str, Callable[[float], float]] = {
 """Stability threshold of each optimizer as a function of its momentum."""
 
 
-def stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> Tensor:
+def compute_stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> Tensor:
     """Compute the diagonal of S for the current optimizer state, flattened and concatenated in parameter order, [D].
 
     An entry is 0 if AdamW's v is still 0 (e.g. for an unseen token), or if the parameter is orthogonalized or not
@@ -58,13 +58,15 @@ def stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Pa
     return torch.cat([square.flatten() for square in squares]).sqrt_()
 
 
-def preconditioner(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> float | Tensor | None:
+def compute_preconditioner_factor(
+    optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]
+) -> float | Tensor | None:
     """Return the factor needed for the sharpness λ_max(P^-1/2 H P^-1/2) under AdamW's preconditioner P.
 
     Returns:
         The scalar lr / threshold if all preconditioned parameters share it; the sharpness is then λ_max(S H S) divided
-        by this scalar. Otherwise the diagonal of P^-1/2, [D], with 0 and NaN as in `stability_scale`. None if the
-        optimizer has no preconditioner.
+        by this scalar. Otherwise the diagonal of P^-1/2, [D], with 0 and NaN as in `compute_stability_scale`. None if
+        the optimizer has no preconditioner.
     """
     if not isinstance(optimizer, MatrixOptimizer | torch.optim.AdamW):
         return None

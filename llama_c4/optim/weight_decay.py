@@ -11,7 +11,7 @@ from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.named_state import is_built_in
 
 
-def decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> list[float] | None:
+def compute_decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> list[float] | None:
     """Return the fraction r by which the last step decayed each parameter, x ← (1 - r) x - …
 
     Returns:

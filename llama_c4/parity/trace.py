@@ -131,7 +131,7 @@ def _get_gradients(engine: Engine) -> list[Tensors]:
     state: dict[str, Any] = engine.state_dict()["accumulated"]
     if isinstance(engine, PackedEngine):
         means = state["gradients"] / state["counts"].unsqueeze(1)
-        return [engine.arena.layout.worker(means, i) for i in range(engine.num_workers)]
+        return [engine.arena.layout.worker_views(means, i) for i in range(engine.num_workers)]
     return [{name: gradient / state["num_targets"] for name, gradient in state["gradients"].items()}]
 
 

@@ -28,7 +28,7 @@ NUM_TEST_EXAMPLES = 256
 """Number of noise-free examples on which the loss is evaluated."""
 
 
-def tuned_updates(batch_size: int, *, b_noise: float, replicas: int, seed: int = 0) -> float:
+def count_updates_with_tuned_lr(batch_size: int, *, b_noise: float, replicas: int, seed: int = 0) -> float:
     """Return the fewest updates to the target loss over three learning rates around LARGEST_LR / (1 + B_noise / B)."""
     center_lr = LARGEST_LR / (1 + b_noise / batch_size)
     lrs = [center_lr * ratio for ratio in (math.sqrt(0.5), 1.0, math.sqrt(2.0))]
@@ -59,7 +59,7 @@ def count_updates_to_loss(batch_size: int, lrs: Sequence[float], *, replicas: in
     return crossed_at.tolist()
 
 
-def noise_scale_at_target(*, examples: int, seed: int = 0) -> NoiseScale:
+def measure_noise_scale_at_target(*, examples: int, seed: int = 0) -> NoiseScale:
     """Measure the gradient noise scale, in examples, after noise-free training has just reached the target loss."""
     rng = torch.Generator().manual_seed(seed)
     network, teacher = _build_student_and_teacher(rng, replicas=1)

@@ -69,7 +69,7 @@ def main() -> None:
     print("| source | standard deviation (nats) | fraction of variance | 95% CI |\n| --- | --- | --- | --- |")
     for name, component in zip(COMPONENT_NAMES, estimate_variance_components(losses), strict=True):
         low, high = component.interval
-        print(f"| {name} | {component.deviation:.4f} | {component.part:.0%} | {low:.0%} to {high:.0%} |")
+        print(f"| {name} | {component.sd:.4f} | {component.fraction:.0%} | {low:.0%} to {high:.0%} |")
 
 
 if __name__ == "__main__":

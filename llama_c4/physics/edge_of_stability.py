@@ -19,7 +19,7 @@ from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.stability_threshold import stability_scale
+from llama_c4.optim.stability_threshold import compute_stability_scale
 from llama_c4.physics.network import TanhNetwork
 
 EXAMPLES, INPUTS, HIDDEN = 32, 4, 32
@@ -61,6 +61,6 @@ def track_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int =
         optimizer.step()
         if update % every == 0:
             with hessian.graphs_kept():
-                scale = stability_scale(optimizer, objective.parameters)
+                scale = compute_stability_scale(optimizer, objective.parameters)
                 extremes, eigenvectors = relative_sharpness(hessian, scale, warm_start=eigenvectors)
             yield SharpnessPoint(update, objective.loss(), extremes.top[0].value)

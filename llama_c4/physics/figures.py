@@ -14,7 +14,7 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import OptimConfig
-from llama_c4.physics.batch_size import noise_scale_at_target, tuned_updates
+from llama_c4.physics.batch_size import count_updates_with_tuned_lr, measure_noise_scale_at_target
 from llama_c4.physics.edge_of_stability import SharpnessPoint, track_sharpness
 from llama_c4.report.plotting.palette import LIGHT, MARKERS
 from llama_c4.report.plotting.render import Axes, render_custom_png
@@ -73,8 +73,8 @@ def main() -> None:
                 f"mean {sum(second_half) / len(second_half):.3f}"
             )
         (out / f"{name}.png").write_bytes(render_custom_png(title, partial(draw_sharpness, runs=runs)))
-    b_noise = noise_scale_at_target(examples=4096).b_simple
-    updates = {size: tuned_updates(size, b_noise=b_noise, replicas=REPLICAS) for size in BATCH_SIZES}
+    b_noise = measure_noise_scale_at_target(examples=4096).b_simple
+    updates = {size: count_updates_with_tuned_lr(size, b_noise=b_noise, replicas=REPLICAS) for size in BATCH_SIZES}
     for size, count in updates.items():
         print(f"batch_size  B {size}: {count:.1f} updates, {count * size:.0f} examples")
     image = render_custom_png(

@@ -24,7 +24,7 @@ from llama_c4.profiling.cli import Columns, format_ratio, format_table
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.measure import measure_runs
 from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol, build_single_model_config
-from llama_c4.profiling.records import check_records
+from llama_c4.profiling.records import check_output_writable
 from llama_c4.runtime.atomic_io import append_json_line
 
 logger = get_logger(__name__)
@@ -62,8 +62,8 @@ def run_packed_benchmark(
         packed_overrides = _build_packed_overrides(config.training.batch_tokens, config.model.context_length)
         config, num_workers = compose_config([*overrides, *packed_overrides]), num_workers or NUM_WORKERS
     counts = num_workers or [cast("PackedConfig", config.topology).num_workers]
-    configs = {count: with_workers(config, count) for count in dict.fromkeys(counts)}
-    check_records(records, profile)
+    configs = {count: replace_num_workers(config, count) for count in dict.fromkeys(counts)}
+    check_output_writable(records, profile)
     results: dict[int, dict[str, Result]] = {}
     for count, worker_config in configs.items():
         folder = None if profile is None else profile / f"{count}-workers"
@@ -91,7 +91,7 @@ def _build_packed_overrides(batch_tokens: int, context_length: int) -> list[str]
     return ["topology=packed4_awc", f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={size}"]
 
 
-def with_workers(config: RunConfig, num_workers: int) -> RunConfig:
+def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
     """Return the config with a different number of workers, adjusting the micro-batch to keep the global batch.
 
     Raises:

@@ -55,7 +55,7 @@ def machine_settings(config: RunConfig) -> dict[str, Any]:
     }
 
 
-def check_records(records: Path, profile: Path | None = None) -> None:
+def check_output_writable(records: Path, profile: Path | None = None) -> None:
     """Check that the results can be written, before spending minutes on measuring.
 
     Args:
@@ -78,7 +78,7 @@ def check_records(records: Path, profile: Path | None = None) -> None:
 
 def add_record(records: Path, overrides: Sequence[str], settings: Mapping[str, Any], result: Mapping[str, Any]) -> None:
     """Append a candidate's settings and result to the records."""
-    check_records(records)
+    check_output_writable(records)
     line = {"benchmark": "training", "overrides": list(overrides), **result, "settings": dict(settings)}
     append_json_line(records, line)
 

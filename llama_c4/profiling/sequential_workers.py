@@ -83,7 +83,7 @@ def _move_into_arena(models: list[Any]) -> Tensor:
     template = next(models[0].parameters())
     rows = torch.zeros(len(models), layout.width, dtype=template.dtype, device=template.device)
     for worker, model in enumerate(models):
-        views = layout.worker(rows, worker)
+        views = layout.worker_views(rows, worker)
         for name, p in model.named_parameters():
             p.data = views[name].copy_(p.data)
     return rows

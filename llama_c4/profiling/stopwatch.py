@@ -34,7 +34,7 @@ class Stopwatch:
     Attributes:
         first_update: `time.perf_counter` value at the end of the first update.
         windows: Duration of each window in seconds.
-        parts: Seconds per phase, for each window.
+        phase_seconds: Seconds per phase, for each window.
         losses: Loss in nats per token after the first update, the warm-up and each window, averaged over workers.
         recompilations: Number of graphs compiled after the warm-up.
         host_syncs: Host-device synchronizations per update; None if not measured, as on a CPU.
@@ -60,7 +60,7 @@ class Stopwatch:
             profile: Folder for a profiler trace of a few extra updates.
             turns: Turn handle; each window takes one turn.
         """
-        self._runtime, self._parts, self._turns = runtime, phase_timer, turns
+        self._runtime, self._phase_timer, self._turns = runtime, phase_timer, turns
         self._warmup, self._updates, self._limit_seconds = size.warmup, size.updates, protocol.limit_seconds
         self._last_timed_update = size.warmup + protocol.windows * size.updates
         self._profile = None if profile is None else _Profile(profile)
@@ -68,7 +68,7 @@ class Stopwatch:
         self._start, self._graphs_after_warmup = time.perf_counter(), 0
         self.first_update, self.recompilations = 0.0, 0
         self.windows: list[float] = []
-        self.parts: list[dict[str, float]] = []
+        self.phase_seconds: list[dict[str, float]] = []
         self.losses: list[float] = []
         self.host_syncs: float | None = None
 
@@ -95,11 +95,11 @@ class Stopwatch:
                 self._syncs.begin()
         if completed > self._warmup:
             self.windows.append(now - self._start)
-            self.parts.append(self._parts.pop_seconds())
+            self.phase_seconds.append(self._phase_timer.pop_seconds())
         if completed == self._last_timed_update:
             self.recompilations = counters["stats"]["unique_graphs"] - self._graphs_after_warmup
             if self._profile is not None:
-                self._parts.is_traced = True
+                self._phase_timer.is_traced = True
                 self._profile.begin()
         elif completed >= self._warmup:
             self._begin_window()
@@ -124,7 +124,7 @@ class Stopwatch:
         self._turns.wait(self._runtime.device.type)
         if not self.windows:
             self._graphs_after_warmup = counters["stats"]["unique_graphs"]
-        self._parts.pop_seconds()
+        self._phase_timer.pop_seconds()
         self._start = time.perf_counter()
 
     def log_record(self, record: Record) -> None: ...

@@ -25,7 +25,7 @@ from llama_c4.profiling.records import (
     LARGEST_MEMORY_SHARE,
     CandidateResult,
     add_record,
-    check_records,
+    check_output_writable,
     machine_settings,
 )
 from llama_c4.profiling.tuner import format_result
@@ -65,7 +65,7 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
     """
     jobs = plan_sweep(overrides)
     _check_jobs(jobs)
-    check_records(records)
+    check_output_writable(records)
     by_recipe: dict[str, list[CandidateResult]] = {}
     is_interrupted = False
     try:
@@ -118,7 +118,7 @@ def _sweep_batch_sizes(
     size = INITIAL_SIZE
     while not candidates or candidates[-1].rate:
         print(f"{name}, {size} sequences: ", end="", flush=True)
-        config = with_micro_batch(job.config, size)
+        config = replace_micro_batch_size(job.config, size)
         run = MeasuredRun(config, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
         result = measure_runs({"run": run}, protocol)["run"]
         candidate = CandidateResult({SIZE_KEY: size}, result | {"machine_settings": machine_settings(config)})
@@ -128,7 +128,7 @@ def _sweep_batch_sizes(
         size *= 2
 
 
-def with_micro_batch(config: RunConfig, size: int) -> RunConfig:
+def replace_micro_batch_size(config: RunConfig, size: int) -> RunConfig:
     """Return the config with updates of one micro-batch of `size` sequences per model."""
     batch = size * config.model.context_length * num_data_shards(config.topology)
     training = dataclasses.replace(cast("Any", config.training), micro_batch_size=size, batch_tokens=batch)

@@ -86,17 +86,17 @@ class TimedEngine:
     """
 
     def __init__(self, engine: Any, phase_timer: PhaseTimer) -> None:
-        self._engine, self._parts = engine, phase_timer
+        self._engine, self._phase_timer = engine, phase_timer
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        self._parts.begin(FORWARD_BACKWARD)
+        self._phase_timer.begin(FORWARD_BACKWARD)
         self._engine.accumulate(batch, update)
-        self._parts.begin(REST)
+        self._phase_timer.begin(REST)
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        self._parts.begin(CLIP)
+        self._phase_timer.begin(CLIP)
         outcome = self._engine.apply(lr, update)
-        self._parts.begin(REST)
+        self._phase_timer.begin(REST)
         return outcome
 
 

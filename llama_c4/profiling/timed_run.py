@@ -197,7 +197,8 @@ def _build_result(
     targets = config.training.batch_tokens
     peak, total_bytes = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
     phase_seconds = {
-        phase: statistics.median(window[phase] for window in stopwatch.parts) / updates for phase in stopwatch.parts[0]
+        phase: statistics.median(window[phase] for window in stopwatch.phase_seconds) / updates
+        for phase in stopwatch.phase_seconds[0]
     }
     # Workers that do not split the batch each process a full batch.
     copies = (num_workers(config.topology) or 1) // num_data_shards(config.topology)

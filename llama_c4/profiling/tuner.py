@@ -34,7 +34,7 @@ from llama_c4.profiling.records import (
     CandidateResult,
     Settings,
     add_record,
-    check_records,
+    check_output_writable,
     machine_settings,
 )
 from llama_c4.runtime.device_and_precision import resolve_device_type
@@ -61,7 +61,7 @@ def tune(
     overrides: Sequence[str],
     protocol: TimingProtocol,
     *,
-    further: bool,
+    tune_extra_settings: bool,
     budget_minutes: float,
     on_result: Callable[[CandidateResult], None],
     on_start: Callable[[Settings], None] = lambda settings: None,
@@ -71,7 +71,7 @@ def tune(
     Args:
         overrides: Config overrides, as for `llama-c4 train`.
         protocol: Timing settings.
-        further: Also vary `EXTRA_SETTINGS`, not only the micro-batch size and compilation.
+        tune_extra_settings: Also vary `EXTRA_SETTINGS`, not only the micro-batch size and compilation.
         budget_minutes: Total time, including the final comparison and profiling. A candidate starts only if enough time
             remains (see `RESERVED_RUNS`).
         on_result: Called with each measured candidate.
@@ -113,7 +113,7 @@ def tune(
         if not results:
             reasons = [f"--budget-minutes {budget_minutes:g} expired before the first candidate started. Increase it."]
         raise TrainingError("no candidate could be measured" + "".join(f"\n  {reason}" for reason in reasons))
-    for settings in _iter_variations(best, overrides) if further else ():
+    for settings in _iter_variations(best, overrides) if tune_extra_settings else ():
         candidate = try_candidate({**best.settings, **settings})
         if candidate is not None and candidate.rate > MIN_SPEEDUP * best.rate:
             best = candidate
@@ -244,7 +244,7 @@ def run_benchmark(
     overrides: list[str],
     protocol: TimingProtocol,
     *,
-    further: bool,
+    tune_extra_settings: bool,
     budget_minutes: float,
     records: Path,
     profile: Path | None,
@@ -272,18 +272,24 @@ def run_benchmark(
         write(candidate)
 
     resolve_device_type(compose_config(overrides).runtime.device)
-    check_records(records, profile)
+    check_output_writable(records, profile)
     deadline = time.monotonic() + 60 * budget_minutes
     overrides = [override for override in overrides if override != "runtime.compile=auto"]  # auto lets the tuner choose
     num_candidates = len(list(_iter_grid(overrides)))
     summary = (
-        f"{format_count(num_candidates, 'candidate')}{' and variations of the best' if further else ''}, a few "
+        f"{format_count(num_candidates, 'candidate')}"
+        f"{' and variations of the best' if tune_extra_settings else ''}, a few "
         f"updates each"
     )
     logger.info(f"{summary}; time limit {format_duration(60 * budget_minutes)} in total (--budget-minutes)")
     try:
         best = tune(
-            overrides, protocol, further=further, budget_minutes=budget_minutes, on_result=on_result, on_start=on_start
+            overrides,
+            protocol,
+            tune_extra_settings=tune_extra_settings,
+            budget_minutes=budget_minutes,
+            on_result=on_result,
+            on_start=on_start,
         )
         baseline = find_baseline(results, compose_config(overrides))
         if baseline is not None and baseline is not best:

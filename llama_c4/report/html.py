@@ -253,10 +253,10 @@ def _render_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Mar
     svgs = [element(f"div.{layout.name}", drawings[plot, layout]) for layout in LAYOUTS]
     legend_items = [
         element("li", render_legend_key(style_index), element("span", formatting.escape_control_characters(name)))
-        for style_index, name in plot.legend_entries(lines)
+        for style_index, name in plot.list_legend_entries(lines)
     ]
     symbols = {"x": "× and shading", "v": "▼"}
-    notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.undrawable_marks(lines))
+    notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.list_undrawable_marks(lines))
     if band_description := plot.describe_bands(lines):
         notes += f" Curves are means across seeds; bands and bars: {band_description}."
     legend = element("ul.legend", legend_items) if legend_items else EMPTY_MARKUP

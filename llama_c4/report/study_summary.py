@@ -32,7 +32,7 @@ from llama_c4.studies.method_descriptions import (
     format_interval,
 )
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import Ranking, RankingEntry, advise_on_rival
+from llama_c4.studies.ranking import Ranking, RankingEntry, advise_on_contender
 from llama_c4.studies.setting_effects import SettingEffect, Study, group_into_studies
 from llama_c4.studies.table_formats import Cell, Number, Table
 
@@ -163,7 +163,8 @@ def _suggest_next_steps(study: Study) -> Iterator[str]:
         yield f"rerun {_format_recipe(best.recipe)} on new seeds before reporting its loss"
     else:
         yield (
-            f"for {_format_recipe(best.recipe)} and {_format_recipe(ranking.contenders[0])}, {advise_on_rival(ranking)}"
+            f"for {_format_recipe(best.recipe)} and {_format_recipe(ranking.contenders[0])}, "
+            f"{advise_on_contender(ranking)}"
         )
 
 

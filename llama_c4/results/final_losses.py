@@ -10,7 +10,7 @@ from statistics import fmean
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
-from llama_c4.stats.seed_variance import NEAR
+from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN
 
 
 @dataclass(frozen=True)
@@ -71,4 +71,6 @@ def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRun
     for run in next(iter(group_by_corpus(runs).values())):
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
     recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
-    return [recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR]
+    return [
+        recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR_BEST_MARGIN
+    ]

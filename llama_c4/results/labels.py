@@ -11,8 +11,8 @@ from functools import cache
 from itertools import takewhile
 from typing import Any
 
-from llama_c4.config.conf_files import SHAPE_FIELDS, model_names
-from llama_c4.config.fields import added_settings, leaves, to_schema_key
+from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
+from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
 from llama_c4.metrics import formatting
 from llama_c4.results.run_summary import DATA_SEED, SEED
 
@@ -28,7 +28,7 @@ def build_run_labels(runs: Sequence[Settings]) -> list[str]:
 
     Runs with the same settings get the same label. Labels are empty if no setting differs.
     """
-    named = [with_model_name(settings) for settings in runs]
+    named = [collapse_model_shape(settings) for settings in runs]
     keys = _select_label_keys(named, sorted(find_differing_keys(named), key=label_sort_key))
     suffixes = [key.rpartition(".")[2] for key in keys]
     display_keys = {
@@ -58,13 +58,13 @@ def format_setting_value(settings: Settings, key: str) -> str:
 
 def _get_value(settings: Settings, key: str) -> Any:
     """Return a setting's value, its legacy default if the run predates the setting, or `...` if it is unknown."""
-    return settings[key] if key in settings else added_settings().get(key, ...)
+    return settings[key] if key in settings else get_legacy_defaults().get(key, ...)
 
 
-def with_model_name(settings: Settings) -> Settings:
+def collapse_model_shape(settings: Settings) -> Settings:
     """Replace the model's shape settings with its preset name, such as 20m, if they match a preset."""
     shape = tuple(size for field in SHAPE_FIELDS if isinstance(size := settings.get(f"model.{field}"), int))
-    name = model_names().get(shape)
+    name = get_model_names().get(shape)
     if name is None:
         return settings
     rest = {key: value for key, value in settings.items() if key.removeprefix("model.") not in SHAPE_FIELDS}

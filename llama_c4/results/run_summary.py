@@ -24,7 +24,7 @@ from typing import Any
 
 from llama_c4.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.fields import added_settings, leaves, to_schema_key
+from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
 from llama_c4.log import get_logger
 from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.metrics.readers import read_json, read_lines, read_settings
@@ -91,7 +91,7 @@ class RunSummary:
     @cached_property
     def recipe(self) -> str:
         """A key built from the settings that affect the results. Runs that differ only in their seeds share it."""
-        legacy_defaults = added_settings()  # for runs that predate a setting
+        legacy_defaults = get_legacy_defaults()  # for runs that predate a setting
         # In full-batch training, the micro-batch size affects rounding, so it is part of the recipe.
         is_full_batch = self.settings.get("trainer.name") == "full_batch"
         non_legacy = ((key, value) for key, value in self.settings.items() if legacy_defaults.get(key, ...) != value)

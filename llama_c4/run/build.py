@@ -327,7 +327,7 @@ def select_validated_models(topology: TopologyConfig, evaluation: EvaluationConf
     if not isinstance(topology, PackedConfig):
         return ValidationScope()
     is_mixing = topology.name != "identity"
-    return ValidationScope(mean=is_mixing, workers=not is_mixing or evaluation.per_worker is True)
+    return ValidationScope(mean_model=is_mixing, per_worker=not is_mixing or evaluation.per_worker is True)
 
 
 def describe_tuning_setup(config: RunConfig, runtime: Runtime) -> str:

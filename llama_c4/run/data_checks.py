@@ -18,7 +18,7 @@ from llama_c4.config.compose import compose_config, list_cache_overrides, load_c
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.fields import leaves
-from llama_c4.config.identity import recipe_differences, run_folder
+from llama_c4.config.identity import list_recipe_differences, run_folder
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
@@ -31,7 +31,7 @@ from llama_c4.data.cache_match import (
     find_capacity_error,
     find_source_changes,
 )
-from llama_c4.data.cache_summary import split_warnings
+from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import last_extensible_target
 from llama_c4.run.estimate import build_run_plan
@@ -76,7 +76,7 @@ def is_finished(config: RunConfig, folder: Path) -> bool:
         return False
     return check_same_run(
         folder,
-        lambda saved: recipe_differences(load_config(saved), config),
+        lambda saved: list_recipe_differences(load_config(saved), config),
         on_finished=config.run.on_finished,
         extend=config.training.extend,
         can_extend=lambda saved: can_extend(saved, config),
@@ -135,7 +135,7 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
     if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:
         for line in find_source_changes(inputs.cache, config.data):
             _warn_once(line)
-    for warning in split_warnings(inputs.cache):
+    for warning in list_split_warnings(inputs.cache):
         _warn_once(warning)
     return inputs
 

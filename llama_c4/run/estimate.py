@@ -19,11 +19,11 @@ from llama_c4.config.schema import (
     RunConfig,
     TrainingConfig,
 )
-from llama_c4.config.validation.rules import measured_dynamics
+from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_data_shards, num_workers, should_batch_workers, should_compile
 from llama_c4.model.accounting import (
-    additional_memory_bytes,
     choose_loss,
+    estimate_additional_memory_bytes,
     estimate_evaluation_bytes,
     estimate_memory_bytes,
     num_parameters,
@@ -141,7 +141,7 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     the config through `run.memory_fit.resolve_auto` first.
     """
     precision = _assume_precision(config, device_type)
-    measurements = measured_dynamics(config.dynamics)
+    measurements = list_measured_dynamics(config.dynamics)
     batch_sequences = max(1, config.training.batch_tokens // config.model.context_length)
     training_bytes = estimate_memory_bytes(
         config.model,
@@ -154,14 +154,16 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
         batch_workers=should_batch_workers(config.runtime, device_type),
         recompute=config.runtime.recompute,
     )
-    training_bytes += additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
+    training_bytes += estimate_additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
     return max(training_bytes, estimate_validation_memory(config, device_type, batch_size=1))
 
 
 def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_size: int) -> int:
     """Estimate the peak tensor memory of a validation with this batch size, training state included."""
     precision = _assume_precision(config, device_type)
-    return additional_memory_bytes(config.model, config.trainer, (), precision=precision) + estimate_evaluation_bytes(
+    return estimate_additional_memory_bytes(
+        config.model, config.trainer, (), precision=precision
+    ) + estimate_evaluation_bytes(
         config.model,
         batch_size=batch_size,
         context_length=config.evaluation.context_length or config.model.context_length,

@@ -23,7 +23,7 @@ from llama_c4.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.metrics.records import to_strict
 from llama_c4.metrics.sinks import FINAL, Display
 from llama_c4.metrics.throughput import TrainingClock
-from llama_c4.model.accounting import num_non_embedding, num_parameters
+from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import (
@@ -253,7 +253,7 @@ class Run:
                 "recipe_identity": self._header.recipe_identity,
                 "cache_identity": self.cache.identity,
                 "parameters": num_parameters(self.config.model),
-                "non_embedding_parameters": num_non_embedding(self.config.model),
+                "non_embedding_parameters": num_non_embedding_parameters(self.config.model),
             }
         )
         for message in describe_run(self.config, self.shared, self.folder.path):

@@ -13,7 +13,7 @@ from llama_c4.config.compose import compose_defaults
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import FullBatchConfig, RunConfig
-from llama_c4.config.validation.rules import measured_dynamics
+from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.run.estimate import estimate_run_memory, estimate_validation_memory
 from llama_c4.runtime.device_and_precision import Runtime
@@ -129,7 +129,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
         return f"set {_format(settings)}, which changes the recipe"
     if config.evaluation.context_length and fits({"evaluation.context_length": None}):
         return f"lower evaluation.context_length={config.evaluation.context_length}"
-    return "choose a smaller model" + (", or dynamics=off" if measured_dynamics(config.dynamics) else "")
+    return "choose a smaller model" + (", or dynamics=off" if list_measured_dynamics(config.dynamics) else "")
 
 
 def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:

@@ -24,7 +24,7 @@ from llama_c4.checkpoint.resume import index_checkpoints
 from llama_c4.checkpoint.run_folder import log_already_finished, read_status
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.packed_runs import pack_config
+from llama_c4.config.packed_runs import build_pack_config
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.workers import data_seed, require_scalar
 from llama_c4.data.loading.loader import BlockStream
@@ -163,7 +163,7 @@ def _train_single(job: PackedRun, stop: Stop) -> int:
 
 def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
     configs = [job.config for job in jobs]
-    packed_config = pack_config(configs)
+    packed_config = build_pack_config(configs)
     inputs = jobs[0].inputs or RunInputs(build_run_plan(configs[0]), open_run_cache(configs[0]))
     plan = inputs.plan
     with ExitStack() as stack:
@@ -208,7 +208,7 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
             lane = Lane(engine, worker)
             run = Run(job.config, shared, stream, lane, folder, clock, display=display, phase=pack.phase)
             pack.add(job.label, run, lane)
-        return pack.complete(SeparateStreams(streams))
+        return pack.execute(SeparateStreams(streams))
 
 
 @final
@@ -246,23 +246,23 @@ class _Pack:
         """
         self._shared, self._engine, self._lr_schedules = shared, engine, lr_schedules
         self._active: list[_LaneRun] = []
-        self._codes: dict[str, int] = {}
+        self._exit_codes: dict[str, int] = {}
 
     def add(self, label: str, run: Run, lane: Lane) -> None:
         """Add the run of the next lane."""
         self._active.append(_LaneRun(label, run, lane))
 
-    def complete(self, stream: SeparateStreams) -> dict[str, int]:
+    def execute(self, stream: SeparateStreams) -> dict[str, int]:
         """Restore, train, evaluate and write the results. Return label → exit code."""
         try:
             with translate_oom_error(self._shared.runtime):
                 is_done = self._train(stream)
         except _NoLanesLeft:
-            return self._codes
+            return self._exit_codes
         except DivergedError as error:
             for member in list(self._active):
                 self._remove(member, error.exit_code, DivergedError(error.workers[member.lane.worker]))
-            return self._codes
+            return self._exit_codes
         except BaseException as error:
             for member in list(self._active):
                 self._remove(member, 1, error, quiet=True)
@@ -274,7 +274,7 @@ class _Pack:
             except TrainingError as error:
                 exit_code = error.exit_code
             self._remove(member, exit_code)
-        return self._codes
+        return self._exit_codes
 
     def _train(self, stream: SeparateStreams) -> bool:
         progress = Progress()
@@ -318,7 +318,7 @@ class _Pack:
             if not quiet:
                 logger.error(f"[{member.label}] {error}")
         member.run.close(exit_code)
-        self._codes[member.label] = exit_code
+        self._exit_codes[member.label] = exit_code
         self._active.remove(member)
 
     # --- logger -------------------------------------------------------------------------------------------------------

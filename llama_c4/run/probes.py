@@ -18,7 +18,7 @@ from torch import nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import EvaluationConfig, RunConfig, TopologyConfig
-from llama_c4.config.validation.rules import measured_dynamics, measures_micro_batches
+from llama_c4.config.validation.rules import list_measured_dynamics, measures_micro_batches
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set import FixedSetStream
 from llama_c4.data.loading.loader import BlockStream
@@ -157,7 +157,7 @@ def build_dynamics_recorder(
     If the run recorded dynamics before it was resumed, a recorder is built even if measuring is now off. That recorder
     deletes the measurements that are newer than the loaded checkpoint, and carries its counters into new checkpoints.
     """
-    if isinstance(engine, PackedEngine) or not (measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
+    if isinstance(engine, PackedEngine) or not (list_measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
     runtime, model, files = shared.runtime, cast("LanguageModel", engine.evaluation_model()), DynamicsFiles(run_dir)
     names = [name for name, _ in model.named_parameters()]

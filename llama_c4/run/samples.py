@@ -41,7 +41,7 @@ def write_samples(
     if (
         not num_samples
         or not isinstance(data, TextConfig)
-        or not select_validated_models(config.topology, config.evaluation).mean
+        or not select_validated_models(config.topology, config.evaluation).mean_model
     ):
         return
     tokenizer, model = load_cached_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), get_model()

@@ -20,7 +20,7 @@ from llama_c4.checkpoint.resume import CheckpointLoader
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.compose import load_config, to_yaml
-from llama_c4.config.identity import recipe_differences, recipe_identity, select_settings
+from llama_c4.config.identity import list_recipe_differences, recipe_identity, select_settings
 from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.metrics.logger import RunLogger
@@ -40,7 +40,7 @@ def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
     return RunFolder.claim(
         path,
         config_yaml=to_yaml(config),
-        differences=lambda saved: recipe_differences(load_config(saved), config),
+        differences=lambda saved: list_recipe_differences(load_config(saved), config),
         on_finished=config.run.on_finished,
         extend=config.training.extend,
         can_extend=lambda saved: can_extend(saved, config),

@@ -31,7 +31,7 @@ logger = get_logger(__name__)
 POLL_SECONDS = 5.0
 
 
-def is_sweep_point(config: RunConfig) -> bool:
+def is_sweep_trial(config: RunConfig) -> bool:
     """Check whether a W&B agent has started this process and W&B is not turned off."""
     return read_variable("sweep_id") is not None and resolve_mode(config.logging.wandb) != "off"
 
@@ -48,7 +48,7 @@ def run_agent_command(config: RunConfig, train: Callable[[RunConfig], int]) -> i
     so they return 0; status.json and the W&B run keep the real outcome.
     """
     try:
-        exit_code, _ = train_point(config, train)
+        exit_code, _ = train_trial(config, train)
     except DivergedError as error:
         if read_rank_info().rank == 0:
             logger.error(str(error))
@@ -56,7 +56,7 @@ def run_agent_command(config: RunConfig, train: Callable[[RunConfig], int]) -> i
     return 0 if exit_code == EXIT_STOPPED else exit_code
 
 
-def train_point(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[int, Path]:
+def train_trial(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[int, Path]:
     """Train a trial or, if the same run has already finished, upload its records to the agent's W&B run.
 
     Args:

@@ -25,7 +25,7 @@ from llama_c4.stats.distributions import build_scale_quadrature, find_root
 from llama_c4.stats.seed_variance import Noise
 
 MAX_CHANGES = 100
-RISK = 0.05
+FAMILY_WISE_ALPHA = 0.05
 """Family-wise error rate: the probability of keeping any of `MAX_CHANGES` ineffective changes."""
 FIRST_THRESHOLD, SECOND_THRESHOLD = 0.86, 1.14
 RUNS_PER_CHANGE = 4
@@ -54,8 +54,8 @@ class Judgement:
     verdict: Verdict
     runs: int = 0
     gain: float = 0.0
-    needed: float = 0.0
-    missing: int = 0
+    critical_gain: float = 0.0
+    missing_runs: int = 0
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class LegacyRule:
         for quarters, threshold in ((1, FIRST_THRESHOLD), (2, SECOND_THRESHOLD), (4, self.factor)):
             runs = runs_per_quarter * quarters
             if len(losses) < runs:
-                return Judgement("again", judgement.runs, judgement.gain, judgement.needed, runs - len(losses))
+                return Judgement("again", judgement.runs, judgement.gain, judgement.critical_gain, runs - len(losses))
             gain, critical_gain = self.mean - fmean(losses[:runs]), threshold * standard_error
             judgement = Judgement("keep" if gain > critical_gain else "drop", runs, gain, critical_gain)
             if judgement.verdict == "drop":
@@ -119,7 +119,7 @@ def family_wise_error_rate(factor: float, runs: float, df: float, changes: int =
 
 
 @cache
-def find_final_threshold(runs: float, df: float, changes: int = MAX_CHANGES, risk: float = RISK) -> float:
+def find_final_threshold(runs: float, df: float, changes: int = MAX_CHANGES, risk: float = FAMILY_WISE_ALPHA) -> float:
     """Find the smallest final threshold `a` for which `family_wise_error_rate` is at most `risk`."""
 
     def risk_margin(log_factor: float) -> float:

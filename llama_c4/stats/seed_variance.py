@@ -20,12 +20,12 @@ from llama_c4.stats.distributions import f_tail, t_quantile
 Losses = Mapping[str, Mapping[Any, float]]
 """Recipe → seed → final loss, nats per token; not finite if the run diverged."""
 
-NEAR = 0.05
+NEAR_BEST_MARGIN = 0.05
 """Variance estimates prefer recipes within this many nats of the best, because unstable recipes vary more."""
 PRIOR_DF = 4
 """Weight of the prior in a moderated variance, in degrees of freedom."""
 MIN_REFERENCE_DF = 8
-"""Recipes beyond `NEAR` are added to the prior until it has this many degrees of freedom."""
+"""Recipes beyond `NEAR_BEST_MARGIN` are added to the prior until it has this many degrees of freedom."""
 PRETEST_LEVEL = 0.01
 """Significance level of the tests for a seed effect and for unequal variances."""
 
@@ -120,7 +120,7 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
     """Estimate the prior for the per-recipe variances of `Noise.variance`. Call this once per model size.
 
     The prior is estimated from reference recipes. Among the recipes with several seeds, these are all recipes within
-    `NEAR` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of freedom, the next-best
+    `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of freedom, the next-best
     recipe is added, unless it is significantly noisier.
 
     The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable recipe
@@ -135,7 +135,7 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
     from scipy.special import chdtri
 
     replicated.sort(key=lambda runs: fmean(runs.values()))
-    cutoff = fmean(replicated[0].values()) + NEAR
+    cutoff = fmean(replicated[0].values()) + NEAR_BEST_MARGIN
     reference, total_squares, total_df = [], 0.0, 0.0
     for runs in replicated:
         variance, df = sample_variance(runs.values())
@@ -155,7 +155,7 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
     return replace(noise, spread=math.sqrt(prior))
 
 
-def estimate_pooled_noise(losses: Losses, *, near: float = NEAR) -> Noise | None:
+def estimate_pooled_noise(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> Noise | None:
     """Pool the variance of the finished recipes within `near` nats of the best; None if none has two seeds."""
     means = {name: fmean(runs.values()) for name, runs in select_finished_recipes(losses).items()}
     cutoff = min(means.values(), default=0.0) + near
@@ -163,7 +163,7 @@ def estimate_pooled_noise(losses: Losses, *, near: float = NEAR) -> Noise | None
     return _fit_anova(reference) if reference else None
 
 
-def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR) -> Noise | None:
+def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN) -> Noise | None:
     """Pool the variance like `estimate_pooled_noise`, from the (mean, sd, number of seeds) of each recipe."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:

@@ -73,7 +73,7 @@ class GainTest:
         return self.gain > self.min_gain and self.p < self.alpha
 
     @property
-    def needed(self) -> float:
+    def critical_gain(self) -> float:
         """The gain above which the test passes."""
         return max(self.min_gain, t_quantile(1 - self.alpha, self.df) * self.error)
 
@@ -97,7 +97,7 @@ class Decision:
 
     verdict: Verdict
     runs: int = 0
-    missing: int = 0
+    missing_runs: int = 0
     test: GainTest | None = None
     confirmation: GainTest | None = None
 
@@ -178,7 +178,7 @@ class SequentialRule:
         """
         runs, first_analysis = len(losses), self.most_runs // 4
         if runs < first_analysis:
-            return Decision("again", missing=first_analysis - runs)
+            return Decision("again", missing_runs=first_analysis - runs)
         if runs < self.total_runs:
             alpha = EARLY_FUTILITY if 2 * runs <= self.most_runs else LATE_FUTILITY
             paired = self._paired_test(losses, alpha) or self._single_pair_test(losses)
@@ -243,9 +243,9 @@ def decide_unpaired(rule: LegacyRule, losses: Sequence[float]) -> Decision:
     judgement, test = rule.judge(losses), None
     if judgement.runs:
         error = rule.noise * math.sqrt(1 / judgement.runs + 1 / rule.runs)
-        alpha = _upper_tail(judgement.needed / error, rule.freedom)
+        alpha = _upper_tail(judgement.critical_gain / error, rule.freedom)
         test = GainTest("two-sample t-test", judgement.runs, judgement.gain, error, rule.freedom, alpha)
-    return Decision(judgement.verdict, judgement.runs, judgement.missing, test)
+    return Decision(judgement.verdict, judgement.runs, judgement.missing_runs, test)
 
 
 def dunnett_risk(alpha: float, changes: int, correlation: float, df: float) -> float:
@@ -277,7 +277,7 @@ def dunnett_alpha(risk: float, changes: int, correlation: float, df: float) -> f
 
 def _select_stronger_test(paired: GainTest | None, unpaired: GainTest) -> GainTest:
     """Return the test that passed. If both or neither passed, return the test with the smaller critical gain."""
-    return min(filter(None, (paired, unpaired)), key=lambda test: (not test.passed, test.needed))
+    return min(filter(None, (paired, unpaired)), key=lambda test: (not test.passed, test.critical_gain))
 
 
 def _sample_variance(values: Collection[float]) -> float:

@@ -132,7 +132,7 @@ def drop_identical_runs(runs: Runs, noise: Noise | None) -> Runs:
     return dict([next(iter(runs.items()))])
 
 
-def rounding_step(losses: Iterable[float]) -> float:
+def infer_rounding_step(losses: Iterable[float]) -> float:
     """Find the unit of the last decimal place that the losses use, between 1 and 1e-12."""
     values = list(losses)
     return 10.0 ** -next((digits for digits in range(12) if all(round(x, digits) == x for x in values)), 12)
@@ -146,7 +146,7 @@ def _paired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     sample = sample_variance(differences)
     if any(differences):
         # Rounded losses can differ by exactly the same amount for every seed. Each has an error of variance step² / 12.
-        sample = Variance(max(sample.value, rounding_step([*a.values(), *b.values()]) ** 2 / 6), sample.df)
+        sample = Variance(max(sample.value, infer_rounding_step([*a.values(), *b.values()]) ** 2 / 6), sample.df)
     estimate, test = sample, "paired t-test"
     if noise is not None:
         prior = Variance(2 * noise.sigma**2, noise.freedom)

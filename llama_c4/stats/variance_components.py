@@ -23,8 +23,8 @@ class VarianceComponent:
         interval: 95% CI of `fraction`.
     """
 
-    deviation: float
-    part: float
+    sd: float
+    fraction: float
     interval: tuple[float, float]
 
 

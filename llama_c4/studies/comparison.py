@@ -63,7 +63,7 @@ class Comparison:
         if name not in self.finite:
             return None, None, None
         if self.study.is_mean:
-            return next(iter(self.study.losses[name].values())), self.study.deviations.get(name), None
+            return next(iter(self.study.losses[name].values())), self.study.reported_sds.get(name), None
         losses = self.finite[name].values()
         return fmean(losses), math.sqrt(sample_variance(losses).value) if len(losses) > 1 else None, median(losses)
 
@@ -105,7 +105,7 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
     study, noise = comparison.study, comparison.noise
     entries = {entry.recipe: entry for entry in comparison.ranking.entries}
     result: dict[str, Any] = {
-        "measured": study.measured,
+        "measured": study.source,
         "tie": comparison.tie,
         "reference": comparison.reference,
         "recipes": [],

@@ -61,7 +61,7 @@ def build_table(comparison: Comparison) -> Table:
 
 def format_text(comparison: Comparison) -> str:
     """Format the human-readable report."""
-    names, measured = comparison.names, comparison.study.measured
+    names, measured = comparison.names, comparison.study.source
     if len(names) == 1:
         lines = [f"{names[0]}, {measured}: only one recipe; pass a second recipe to compare"]
         facts = [("loss", _format_summary(comparison, names[0]))]

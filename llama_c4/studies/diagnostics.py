@@ -9,8 +9,8 @@ from typing import Any
 
 from llama_c4.stats.distributions import f_tail, t_tail
 from llama_c4.stats.multiple_comparisons import order_by_mean
-from llama_c4.stats.seed_variance import NEAR, PRETEST_LEVEL, Losses, Noise, Variance, sample_variance
-from llama_c4.stats.t_tests import rounding_step
+from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN, PRETEST_LEVEL, Losses, Noise, Variance, sample_variance
+from llama_c4.stats.t_tests import infer_rounding_step
 
 MAX_WARNINGS = 3
 """Maximum number of warnings of each kind. Any others are summarized as a count."""
@@ -37,7 +37,7 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
     losses = {name: runs for name, runs in drop_failed_runs(losses).items() if len(set(runs.values())) > 1}
     samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
     total_squares, total_df = sum(value * df for value, df in samples.values()), sum(df for _, df in samples.values())
-    cutoff = min((median(runs.values()) for runs in losses.values()), default=0.0) + NEAR
+    cutoff = min((median(runs.values()) for runs in losses.values()), default=0.0) + NEAR_BEST_MARGIN
     outliers = {}
     for name in order_by_mean(losses):
         runs = losses[name]
@@ -55,7 +55,7 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
             # Unstable recipes would inflate a pooled variance and mask the outlier, so use the median-based prior.
             # A median is about half as efficient as a mean, hence half the degrees of freedom.
             study_variance = Variance(noise.spread**2, noise.spread_freedom / 2)
-        variance = max(other_variance.value, study_variance.value, rounding_step(runs.values()) ** 2 / 12)
+        variance = max(other_variance.value, study_variance.value, infer_rounding_step(runs.values()) ** 2 / 12)
         t = (runs[suspect] - fmean(other_losses)) / math.sqrt(variance * (1 + 1 / len(other_losses)))
         if t_tail(t, study_variance.df) * (total_df + len(losses)) < PRETEST_LEVEL:
             outliers[name] = suspect
@@ -81,7 +81,7 @@ def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) 
         warnings += messages[:MAX_WARNINGS]
         if len(messages) > MAX_WARNINGS:
             warnings.append(f"other recipes with {problem}: {len(messages) - MAX_WARNINGS:,}")
-    step = rounding_step(loss for runs in finite.values() for loss in runs.values())
+    step = infer_rounding_step(loss for runs in finite.values() for loss in runs.values())
     if noise is not None and step > noise.spread:
         warnings.append(
             f"losses appear rounded to {step:g}, more than the sd across seeds, so differences can be off by {step:g} "

@@ -111,7 +111,7 @@ class Optima:
     key: str
     tie: float
     responses: Sequence[Optimum]
-    over_sizes: Transfer | None = None
+    size_scaling: Transfer | None = None
     warnings: Sequence[str] = ()
 
 
@@ -205,18 +205,18 @@ def estimate_optima_from_table(study: LossTable, key: str, *, tie: float = TIE, 
         losses_by_seed = series_by_recipe[recipe].losses.setdefault(value, {})
         if repeated := losses_by_seed.keys() & losses.keys():
             raise DataError(
-                f"{study.measured}: duplicate rows for seed {min(repeated).seed} of "
+                f"{study.source}: duplicate rows for seed {min(repeated).seed} of "
                 f"{formatting.escape_control_characters(recipe)}: another row has the same seed and settings, written "
                 "differently. Remove one of the rows."
             )
         losses_by_seed |= losses
-        if recipe in study.deviations:
-            series_by_recipe[recipe].summaries.append((fmean(losses.values()), study.deviations[recipe], len(losses)))
+        if recipe in study.reported_sds:
+            series_by_recipe[recipe].summaries.append((fmean(losses.values()), study.reported_sds[recipe], len(losses)))
     responses = _estimate_all(key, list(groups.values()), noise, tie)
     if not responses:
         keys = dict.fromkeys(re.findall(r"([^\s,=]+)=", " ".join(study.losses)))
         hint = f"Available settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
-        raise DataError(f"--over {key}: no two recipes of {study.measured} differ only in this setting. {hint}")
+        raise DataError(f"--over {key}: no two recipes of {study.source} differ only in this setting. {hint}")
     unused = [
         recipe for recipe in study.losses if recipe not in series_by_recipe or len(series_by_recipe[recipe].losses) < 2
     ]

@@ -26,8 +26,8 @@ def format_optima(optima: Optima) -> str:
         sections.append(
             "\n".join(filter(None, [formatting.escape_control_characters(optimum.label), align_columns(rows)]))
         )
-    if optima.over_sizes:
-        sections.append(align_columns(_describe_transfer(optima.over_sizes, optima.tie)))
+    if optima.size_scaling:
+        sections.append(align_columns(_describe_transfer(optima.size_scaling, optima.tie)))
     return "\n\n".join(filter(None, [*sections, "\n".join(_describe_fit_methods(optima))]))
 
 
@@ -71,8 +71,8 @@ def tabulate_optima(optima: Optima) -> Table:
         variance = [Number(noise.spread if noise else None, ".4f"), Number(noise.spread_freedom if noise else None)]
         rows.append([optimum.label, Number(optimum.num_runs, "d"), *numbers, method, *variance])
         notes += [f"{optimum.label} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
-    if optima.over_sizes:
-        notes += [f"{label}: {text}" for label, text in _describe_transfer(optima.over_sizes, optima.tie)]
+    if optima.size_scaling:
+        notes += [f"{label}: {text}" for label, text in _describe_transfer(optima.size_scaling, optima.tie)]
     return Table([*header, "seed sd", "df"], rows, notes)
 
 
@@ -90,7 +90,7 @@ def _describe_fit_methods(optima: Optima) -> list[str]:
             "Without a fit, the 95% CI brackets all values that are not significantly worse than the best, assuming "
             "normal losses and a single minimum."
         )
-    if optima.over_sizes:
+    if optima.size_scaling:
         sentences.append(f"The exponent assumes that ln(optimum) follows a line in ln(size) with sd {POWER_LAW_SD:g}.")
     return sentences
 
@@ -156,7 +156,7 @@ def optima_to_json(optima: Optima) -> dict[str, Any]:
         "tie": optima.tie,
         "noise": _noise_to_json(max(noises, key=lambda noise: noise.spread_freedom, default=None)),
         "responses": [_optimum_to_json(optimum) for optimum in optima.responses],
-        "over_sizes": optima.over_sizes and dataclasses.asdict(optima.over_sizes),
+        "over_sizes": optima.size_scaling and dataclasses.asdict(optima.size_scaling),
         "methods": " ".join(_describe_fit_methods(optima)),
         "warnings": list(optima.warnings),
     }

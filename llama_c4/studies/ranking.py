@@ -14,7 +14,13 @@ from llama_c4.metrics import formatting
 from llama_c4.results.run_summary import SEED
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.multiple_comparisons import Contrast, compute_selection_bias, contrast_with_best, order_by_mean
-from llama_c4.stats.seed_variance import NEAR, Losses, Noise, estimate_moderated_noise, select_finished_recipes
+from llama_c4.stats.seed_variance import (
+    NEAR_BEST_MARGIN,
+    Losses,
+    Noise,
+    estimate_moderated_noise,
+    select_finished_recipes,
+)
 from llama_c4.stats.t_tests import TIE, Difference, compare_means, drop_identical_runs, max_sd_for_significance
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, format_interval
@@ -152,7 +158,7 @@ def rank_recipes(
             entries[index] = tested if index else replace(tested, behind_low=0.0, behind_high=0.0)
             continue
         diff, (low, high) = contrast.difference, contrast.interval
-        if len(runs) == 1 and entry.behind > NEAR and low > 0 and not known_noise:
+        if len(runs) == 1 and entry.behind > NEAR_BEST_MARGIN and low > 0 and not known_noise:
             # The prior variance does not apply to a recipe far from the best, so report no CI for its single run.
             entries[index] = replace(entry, may_be_best=False)
             del contrasts[entry.recipe]
@@ -221,7 +227,7 @@ def summarize_ranking(ranking: Ranking) -> list[str]:
     sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
     if contenders := ranking.contenders:
         sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_names(contenders)}."]
-        sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_rival(ranking)}.")
+        sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_contender(ranking)}.")
     sentences.append(
         f"The lowest of {len(ranking.entries)} means has a selection bias of about {ranking.selection_bias:.4f} "
         "if all recipes are equal: rerun it on new seeds before reporting it."
@@ -229,7 +235,7 @@ def summarize_ranking(ranking: Ranking) -> list[str]:
     return [*sentences, format_seed_variance(noise, ranking.noise_source)]
 
 
-def advise_on_rival(ranking: Ranking) -> str:
+def advise_on_contender(ranking: Ranking) -> str:
     """Recommend how to decide between the best recipe and its closest contender."""
     best, contender = ranking.entries[0].recipe, ranking.contenders[0]
     contrast = ranking.contrasts.get(contender)

@@ -16,11 +16,11 @@ from typing import Any, Literal
 
 from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
 from llama_c4.results.labels import (
+    collapse_model_shape,
     find_differing_keys,
     format_setting_value,
     is_recipe_key,
     label_sort_key,
-    with_model_name,
 )
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.seed_variance import Losses, Noise
@@ -118,7 +118,7 @@ class Study:
         """Recipe → its settings."""
         if self.table:
             return _parse_names(list(self.losses))
-        return {label: with_model_name(recipe.runs[0].settings) for label, recipe in self.recipes.items()}
+        return {label: collapse_model_shape(recipe.runs[0].settings) for label, recipe in self.recipes.items()}
 
     @cached_property
     def varied_keys(self) -> list[str]:

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 from llama_c4.checkpoint.paths import is_hydra_output
 from llama_c4.checkpoint.validation_sums import read_validation_sums
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.config.fields import added_settings
+from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
 from llama_c4.metrics import formatting
 from llama_c4.metrics.records import Record
@@ -63,7 +63,7 @@ class LossTable:
     """
 
     losses: Mapping[str, Mapping[PairingKey, float]]
-    measured: str
+    source: str
     pairing: str = ""
     evaluation_noise: EvaluationNoise | None = None
     unpaired_reason: str = ""
@@ -71,7 +71,7 @@ class LossTable:
     noise_source: str = ""
     is_mean: bool = False
     warnings: list[str] = field(default_factory=list)
-    deviations: Mapping[str, float] = field(default_factory=dict)
+    reported_sds: Mapping[str, float] = field(default_factory=dict)
 
     def prepare_samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
         """Return the losses to test and a variance estimate. The estimate is None if it should come from the losses.
@@ -90,15 +90,15 @@ class LossTable:
         if not self.is_mean:
             return self.losses, self.noise
         replicated = {name: runs for name, runs in self.losses.items() if len(runs) > 1}
-        if replicated and all(self.deviations.get(name) for name in replicated):
+        if replicated and all(self.reported_sds.get(name) for name in replicated):
             samples = dict(self.losses)
             for name, runs in replicated.items():
                 n = len(runs)
-                step = self.deviations[name] * math.sqrt(12 / (n * (n + 1)))
+                step = self.reported_sds[name] * math.sqrt(12 / (n * (n + 1)))
                 samples[name] = {key: mean + step * (i - (n - 1) / 2) for i, (key, mean) in enumerate(runs.items())}
             return samples, None
         if self.noise is None or not self.noise.spread:
-            raise DataError(f"{self.measured}: a table of means needs a positive sd. Add a column sd, or pass --noise.")
+            raise DataError(f"{self.source}: a table of means needs a positive sd. Add a column sd, or pass --noise.")
         return self.losses, self.noise
 
 
@@ -198,7 +198,7 @@ def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: lis
         pairing = ""  # for runs of another program, we do not know what the seed controls
     return LossTable(
         losses,
-        measured="full validation split" if scope == "full" else "validation subset",
+        source="full validation split" if scope == "full" else "validation subset",
         pairing=pairing,
         evaluation_noise=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
         unpaired_reason=_explain_unpaired(runs, fingerprints),
@@ -245,7 +245,7 @@ def _explain_unpaired(runs: Sequence[RunSummary], fingerprints: Mapping[Path, Re
 
 def _get_data_order_settings(run: RunSummary) -> dict[str, Any]:
     """Collect everything except the seed that determines a run's data order."""
-    legacy_defaults = added_settings()  # for runs that predate a setting
+    legacy_defaults = get_legacy_defaults()  # for runs that predate a setting
     settings = {key: run.settings.get(key, legacy_defaults.get(key)) for key in _DATA_ORDER_KEYS}
     cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
     return settings | {"token cache": cache and cache[:8], "budget": run.total_targets}

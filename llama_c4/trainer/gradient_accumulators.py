@@ -103,35 +103,35 @@ class CompensatedSum:
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._sums = [torch.zeros_like(p, requires_grad=False) for p in parameters]
-        self._lost = [torch.zeros_like(s) for s in self._sums]
+        self._compensations = [torch.zeros_like(s) for s in self._sums]
         self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
         """Do nothing: this accumulator needs no calibration."""
 
     def add(self, gradients: Sequence[Tensor]) -> None:
-        for s, compensation, g in zip(self._sums, self._lost, gradients, strict=True):
+        for s, compensation, g in zip(self._sums, self._compensations, gradients, strict=True):
             y = g - compensation
             t = s + y
             torch.sub(t, s, out=compensation).sub_(y)
             s.copy_(t)
 
     def all_reduce(self, ranks: Ranks) -> None:
-        ranks.all_reduce([*self._sums, *self._lost])
+        ranks.all_reduce([*self._sums, *self._compensations])
 
     def total(self) -> list[Tensor]:
         return self._sums
 
     def clear(self) -> None:
         torch._foreach_zero_(self._sums)
-        torch._foreach_zero_(self._lost)
+        torch._foreach_zero_(self._compensations)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"sums": list(self._sums), "lost": list(self._lost)}
+        return {"sums": list(self._sums), "lost": list(self._compensations)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         _copy_tensors(self._sums, state["sums"])
-        _copy_tensors(self._lost, state["lost"])
+        _copy_tensors(self._compensations, state["lost"])
 
 
 class FixedPointSum:

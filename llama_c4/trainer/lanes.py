@@ -46,11 +46,11 @@ class Lane:
             accumulated = {
                 "gradients": self._row(engine.arena.gradients),
                 "loss_sum": engine.loss_sums[k],
-                "num_targets": int(engine.counts[k]),
+                "num_targets": int(engine.target_counts[k]),
             }
         return {
             "model": self._row(engine.arena.parameters),
-            "optimizer": engine.optimizers.worker_state(k, engine.arena.layout.worker),
+            "optimizer": engine.optimizers.worker_state(k, engine.arena.layout.worker_views),
             "accumulated": accumulated,
         }
 
@@ -62,7 +62,7 @@ class Lane:
         check_tensors("model", state["model"], parameters)
         if accumulated is not None:
             check_tensors("accumulated gradient", accumulated["gradients"], gradients)
-        engine.optimizers.load_worker_state(k, state["optimizer"], engine.arena.layout.worker)
+        engine.optimizers.load_worker_state(k, state["optimizer"], engine.arena.layout.worker_views)
         for name, p in parameters.items():
             p.copy_(state["model"][name])
             if accumulated is None:
@@ -70,8 +70,8 @@ class Lane:
             else:
                 gradients[name].copy_(accumulated["gradients"][name])
         engine.loss_sums[k] = 0.0 if accumulated is None else accumulated["loss_sum"]
-        engine.counts[k] = 0 if accumulated is None else accumulated["num_targets"]
+        engine.target_counts[k] = 0 if accumulated is None else accumulated["num_targets"]
         engine.is_mid_update = accumulated is not None
 
     def _row(self, storage: Tensor) -> dict[str, Tensor]:
-        return self._engine.arena.layout.worker(storage, self.worker)
+        return self._engine.arena.layout.worker_views(storage, self.worker)

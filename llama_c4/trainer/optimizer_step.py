@@ -13,8 +13,8 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
 from llama_c4.optim.build import set_lr
-from llama_c4.optim.clipping import clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
-from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome, UpdateObserver
@@ -83,7 +83,7 @@ class SingleModelEngine(AccumulatingEngine):
             self.divergence_check.raise_if_diverged()
             observer.before_step(update, torch._foreach_div(gradients, num_targets), float(lr), float(loss))
         set_lr(self._optimizer, lr)
-        scale = clip_scale(norm, self._max_norm) / num_targets
+        scale = compute_clip_scale(norm, self._max_norm) / num_targets
         step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
         clipped = was_clipped(norm, self._max_norm)
         del gradients
@@ -113,7 +113,7 @@ class SingleModelEngine(AccumulatingEngine):
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
         return {
             "model": self._model.state_dict(),
-            "optimizer": named_optimizer_state(self._optimizer, self._model),
+            "optimizer": build_named_optimizer_state(self._optimizer, self._model),
             "accumulated": accumulated,
         }
 

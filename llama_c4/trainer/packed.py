@@ -35,7 +35,7 @@ from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.model.arena import Arena, ArenaLayout
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.llama import Llama
-from llama_c4.optim.clipping import clip_scale, gradient_norms, was_clipped
+from llama_c4.optim.clipping import compute_clip_scale, compute_worker_gradient_norms, was_clipped
 from llama_c4.optim.lr_schedule import WorkerLrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.compilation import LossFunction
@@ -62,7 +62,7 @@ class PackedEngine(AccumulatingEngine):
         optimizers: The workers' local optimizers.
         diverged: Indices of the workers that diverged and are frozen.
         loss_sums: Each worker's loss sum in the current update, float64 [N].
-        counts: Each worker's number of targets in the current update, float64 [N].
+        target_counts: Each worker's number of targets in the current update, float64 [N].
     """
 
     is_mid_update = False
@@ -95,10 +95,10 @@ class PackedEngine(AccumulatingEngine):
         self.arena, self.optimizers, self.diverged = arena, optimizers, set[int]()
         self._runtime, self._topology, self._gamma, self._scheme = runtime, topology, gamma, scheme
         self._is_mixing = is_mixing
-        self._lrs, self.divergence_check = lrs, DivergenceCheck(runtime, optimizers.first)
+        self._lrs, self.divergence_check = lrs, DivergenceCheck(runtime, optimizers.first_optimizer)
         max_norms = [math.inf if clip is None else clip for clip in grad_clips]
         self._max_norms = torch.tensor(max_norms, dtype=torch.float64, device=runtime.device)
-        self._snapshot = cache(snapshot)
+        self._get_evaluation_model = cache(snapshot)
         self._passes = self._build_forward_passes(micro_batch_shape)
         self.clear()
 
@@ -128,10 +128,10 @@ class PackedEngine(AccumulatingEngine):
             loss_sums.sum().backward()
             self.loss_sums[rows] += loss_sums.detach()
         if batch.num_targets == batch.targets.numel():
-            self.counts += batch.num_targets // self.num_workers
+            self.target_counts += batch.num_targets // self.num_workers
             self._all_have_targets = True
         else:
-            self.counts += (batch.targets != IGNORED).flatten(1).sum(dim=1)
+            self.target_counts += (batch.targets != IGNORED).flatten(1).sum(dim=1)
         self.is_mid_update = True
 
     def step_scalars(self, lr: float, update: Update) -> Sequence[float]:
@@ -160,16 +160,16 @@ class PackedEngine(AccumulatingEngine):
             TrainingError: A worker diverged under gossip, the last remaining worker diverged, or a worker had only
                 ignored targets. Parameters and optimizer state are unchanged.
         """
-        self._check_counts(update)
-        loss = self.loss_sums / self.counts
-        norm = gradient_norms(self.arena.gradients) / self.counts
+        self._check_target_counts(update)
+        loss = self.loss_sums / self.target_counts
+        norm = compute_worker_gradient_norms(self.arena.gradients) / self.target_counts
         *lrs, gamma = scalars
         newly_diverged = dict[int, str]()
         if self._is_mixing:
             self.divergence_check.check(update, loss, norm, lrs)
         else:
-            newly_diverged = self._find_diverged(loss, norm, lrs, update)
-        scales = clip_scale(norm, self._max_norms) / self.counts
+            newly_diverged = self._freeze_diverged(loss, norm, lrs, update)
+        scales = compute_clip_scale(norm, self._max_norms) / self.target_counts
         # After a divergence whose check is deferred, optimizer steps are skipped but mixing continues. That is safe,
         # because any later access to the weights raises the divergence error.
         mixing = self._topology.round(update.index)
@@ -186,19 +186,19 @@ class PackedEngine(AccumulatingEngine):
             clipped = clipped.index_fill(0, frozen, False)
         return replace(self.build_outcome(update, loss, norm, clipped), diverged=newly_diverged)
 
-    def _check_counts(self, update: Update) -> None:
+    def _check_target_counts(self, update: Update) -> None:
         """Check that every worker has at least one target.
 
         This synchronizes with the host only if every micro-batch of the update contained an ignored label.
         """
-        counts = [] if self._all_have_targets else self.counts.tolist()
+        counts = [] if self._all_have_targets else self.target_counts.tolist()
         if 0 in counts:
             raise TrainingError(
                 f"update {update.number} has no targets to train on for worker {counts.index(0)}: "
                 "every label is ignored"
             )
 
-    def _find_diverged(
+    def _freeze_diverged(
         self, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor], update: Update
     ) -> dict[int, str]:
         """Freeze newly diverged workers and return their error messages. This is the update's only host sync."""
@@ -224,7 +224,7 @@ class PackedEngine(AccumulatingEngine):
             }
             return {
                 **(mixing if self._is_mixing else {}),
-                "consensus_distance": float(consensus_distance(self._training_rows())),
+                "consensus_distance": float(consensus_distance(self._non_diverged_rows())),
             }
 
         return replace(super().build_outcome(update, loss, norm, clipped), details=details)
@@ -236,7 +236,7 @@ class PackedEngine(AccumulatingEngine):
     @torch.no_grad()
     def evaluation_model(self) -> nn.Module:
         """Return a model with the average weights of the non-diverged workers, computed in the parameters' dtype."""
-        return self._load_snapshot(self.arena.layout.mean(self._training_rows()))
+        return self._load_evaluation_model(self.arena.layout.mean(self._non_diverged_rows()))
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
         """Yield (index, model) for each non-diverged worker, reusing one model instance."""
@@ -246,18 +246,18 @@ class PackedEngine(AccumulatingEngine):
 
     def load_worker_model(self, worker: int) -> nn.Module:
         """Copy a worker's weights into the shared evaluation model, which is valid until the next such request."""
-        return self._load_snapshot(self.worker_weights(worker))
+        return self._load_evaluation_model(self.worker_weights(worker))
 
     def consensus_distances(self) -> dict[str, float]:
         """Compute sqrt(mean_i |x_i - mean(x)|²) over the non-diverged workers, for each named parameter."""
-        layout, parameters = self.arena.layout, self._training_rows()
+        layout, parameters = self.arena.layout, self._non_diverged_rows()
         column_ranges = {name: slice(p.offset, p.offset + p.size) for name, p in layout.slices.items()}
         distances = torch.stack(
             [consensus_distance(parameters, columns) for columns in column_ranges.values()]
         ).tolist()
         return dict(zip(column_ranges, distances, strict=True))
 
-    def _training_rows(self) -> Tensor:
+    def _non_diverged_rows(self) -> Tensor:
         """Return the arena rows of the non-diverged workers. Copies only if some worker has diverged."""
         self.divergence_check.raise_if_diverged()
         rows = [i for i in range(self.num_workers) if i not in self.diverged]
@@ -266,11 +266,11 @@ class PackedEngine(AccumulatingEngine):
     def worker_weights(self, worker: int) -> dict[str, Tensor]:
         """Return views of one worker's parameters, by name."""
         self.divergence_check.raise_if_diverged()
-        return self.arena.layout.worker(self.arena.parameters, worker)
+        return self.arena.layout.worker_views(self.arena.parameters, worker)
 
     @torch.no_grad()
-    def _load_snapshot(self, weights: dict[str, Tensor]) -> Llama:
-        model = self._snapshot()
+    def _load_evaluation_model(self, weights: dict[str, Tensor]) -> Llama:
+        model = self._get_evaluation_model()
         for name, p in model.named_parameters():
             p.copy_(weights[name])
         return model
@@ -286,7 +286,7 @@ class PackedEngine(AccumulatingEngine):
             accumulated = {
                 "gradients": self.arena.gradients,
                 "loss_sums": self.loss_sums,
-                "counts": self.counts,
+                "counts": self.target_counts,
             }
         return {
             "layout": self.arena.layout.to_json(),
@@ -329,18 +329,20 @@ class PackedEngine(AccumulatingEngine):
     @property
     def sums(self) -> Any:
         """Loss sums, target counts and flags of the current update. The gradients stay in the arena."""
-        return self.loss_sums, self.counts, self.is_mid_update, self._all_have_targets
+        return self.loss_sums, self.target_counts, self.is_mid_update, self._all_have_targets
 
     @sums.setter
     def sums(self, sums: Any) -> None:
-        self.loss_sums, self.counts, self.is_mid_update, self._all_have_targets = sums
+        self.loss_sums, self.target_counts, self.is_mid_update, self._all_have_targets = sums
 
     def _accumulators(self) -> dict[str, Tensor]:
-        return {"gradients": self.arena.gradients, "loss_sums": self.loss_sums, "counts": self.counts}
+        return {"gradients": self.arena.gradients, "loss_sums": self.loss_sums, "counts": self.target_counts}
 
     def clear(self) -> None:
         """Reset the accumulated sums for the next update. Gradients are zeroed in place."""
         self.arena.clear_gradients()
         # Use float64 so that summing thousands of float32 losses does not lose precision.
-        self.loss_sums, self.counts = torch.zeros(2, self.num_workers, dtype=torch.float64, device=self._runtime.device)
+        self.loss_sums, self.target_counts = torch.zeros(
+            2, self.num_workers, dtype=torch.float64, device=self._runtime.device
+        )
         self.is_mid_update, self._all_have_targets = False, False

@@ -34,7 +34,7 @@ def collect_errors(tree: dict[str, Any]) -> list[str]:
 def test_built_in_campaigns_have_the_documented_runs(name: str, tmp_path: Path) -> None:
     definition = load_definition(find_definition(Path(name)))
     max_runs, possible = ([32, 6], [32, 12]) if name == "campaign_race" else ([6, 4, 2], [6, 12, 12])
-    assert [definition.num_slots(stage) for stage in definition.stages] == max_runs
+    assert [definition.max_runs(stage) for stage in definition.stages] == max_runs
     assert [len(runs) for runs in compose_candidates(definition, tmp_path).values()] == possible
 
 
@@ -209,7 +209,7 @@ def test_groups_lists_and_stage_seeds_count_towards_the_runs(tree: dict[str, Any
         "second": {"axes": {"optim.lr": [0.1, 0.2]}, "seeds": [7]},
     }
     definition = parse(tree | {"overrides": [*tree["overrides"], "model.context_length=1024"]})
-    assert [definition.num_slots(stage) for stage in definition.stages] == [4, 2]
+    assert [definition.max_runs(stage) for stage in definition.stages] == [4, 2]
 
 
 def test_differences_between_definitions_are_listed(tree: dict[str, Any], definition: CampaignDefinition) -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from llama_c4.campaign.promotion import Outcome, promote, rank_by_loss
-from llama_c4.campaign.schema import TIES
+from llama_c4.campaign.schema import DEFAULT_TIE_BREAKERS
 from tests.campaign.published import LOSSES, TO_50M, TO_90M
 
 KEYS = ("optim.lr", "optim.weight_decay", "optim.beta2")
@@ -23,7 +23,7 @@ def make_outcome(loss: float | None, *, seed: int = 42, reason: str = "", **reci
 
 
 def best(outcomes: list[Outcome], top: int = 1, keys: tuple[str, ...] | None = None) -> list[dict[str, Any]]:
-    return promote(rank_by_loss(outcomes, ties=TIES), top=top, keys=keys or tuple(outcomes[0].recipe))
+    return promote(rank_by_loss(outcomes, ties=DEFAULT_TIE_BREAKERS), top=top, keys=keys or tuple(outcomes[0].recipe))
 
 
 @pytest.mark.parametrize(("size", "keys", "expected"), [("20m", KEYS[:2], TO_50M), ("50m", KEYS, TO_90M)])
@@ -36,7 +36,7 @@ def test_the_published_losses_promote_the_published_recipes(
 
 def test_ties_are_broken_by_lower_lr_then_decay_then_beta2() -> None:
     grid = [(lr, d, b) for lr in (0.003, 0.001) for d in (0.1, 0.0) for b in (0.99, 0.95)]
-    ranking = rank_by_loss([make_outcome(3.0, lr=lr, decay=d, beta2=b) for lr, d, b in grid], ties=TIES)
+    ranking = rank_by_loss([make_outcome(3.0, lr=lr, decay=d, beta2=b) for lr, d, b in grid], ties=DEFAULT_TIE_BREAKERS)
     assert [tuple(entry.recipe.values()) for entry in ranking] == sorted(grid)
     reasons = [entry.tie.split(":")[0] for entry in ranking]
     assert reasons[:4] == [f"equal losses; lower optim.{k}" for k in ("beta2", "weight_decay", "beta2", "lr")]
@@ -44,7 +44,9 @@ def test_ties_are_broken_by_lower_lr_then_decay_then_beta2() -> None:
 
 
 def test_a_difference_in_the_last_bit_is_not_a_tie() -> None:
-    ranking = rank_by_loss([make_outcome(3.0, lr=0.001), make_outcome(math.nextafter(3.0, 0), lr=0.003)], ties=TIES)
+    ranking = rank_by_loss(
+        [make_outcome(3.0, lr=0.001), make_outcome(math.nextafter(3.0, 0), lr=0.003)], ties=DEFAULT_TIE_BREAKERS
+    )
     assert [entry.recipe["optim.lr"] for entry in ranking] == [0.003, 0.001] and ranking[0].tie == ""
 
 
@@ -55,7 +57,7 @@ def test_recipes_without_a_finite_loss_come_last_and_are_never_promoted() -> Non
         make_outcome(math.inf, lr=3.0),
         make_outcome(9.9, lr=4.0),
     ]
-    ranking = rank_by_loss(outcomes, ties=TIES)
+    ranking = rank_by_loss(outcomes, ties=DEFAULT_TIE_BREAKERS)
     assert [entry.rank for entry in ranking] == [1, None, None, None]
     assert [list(entry.reasons.values()) for entry in ranking[1:]] == [
         ["loss is nan"],
@@ -74,7 +76,7 @@ def test_recipes_are_ranked_by_the_mean_over_their_seeds_and_promoted_once() -> 
     outcomes = [
         make_outcome(x, lr=lr, seed=s) for lr, pair in losses.items() for s, x in zip((1, 2), pair, strict=True)
     ]
-    ranking = rank_by_loss(outcomes, ties=TIES)
+    ranking = rank_by_loss(outcomes, ties=DEFAULT_TIE_BREAKERS)
     assert [(p.recipe["optim.lr"], p.loss) for p in ranking] == [(0.002, 3.1), (0.001, 3.2), (0.004, 3.5)]
     assert ranking[1].losses == {1: 3.0, 2: 3.4}
     assert best(outcomes, top=2) == [{"optim.lr": 0.002}, {"optim.lr": 0.001}]
@@ -106,7 +108,7 @@ def test_per_worker_lists_and_null_break_ties_too() -> None:
         make_outcome(3.0, lr=None),
         make_outcome(3.0, lr=0.1),
     ]
-    assert [entry.recipe["optim.lr"] for entry in rank_by_loss(outcomes, ties=TIES)] == [
+    assert [entry.recipe["optim.lr"] for entry in rank_by_loss(outcomes, ties=DEFAULT_TIE_BREAKERS)] == [
         0.1,
         [0.001, 0.004],
         [0.004, 0.001],
@@ -122,6 +124,6 @@ def test_the_order_in_which_runs_end_changes_nothing(losses: list[float | None],
     outcomes = [make_outcome(x, lr=0.001 * (i + 1), decay=0.1) for i, x in enumerate(losses)]
     shuffled = random.sample(outcomes, len(outcomes))
     assert best(outcomes, top) == best(shuffled, top)
-    ranked = [p for p in rank_by_loss(shuffled, ties=TIES) if p.rank]
+    ranked = [p for p in rank_by_loss(shuffled, ties=DEFAULT_TIE_BREAKERS) if p.rank]
     assert [p.rank for p in ranked] == list(range(1, len(ranked) + 1))
     assert [p.loss for p in ranked] == sorted(x for x in losses if x is not None and math.isfinite(x))

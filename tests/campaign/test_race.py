@@ -207,7 +207,9 @@ def test_the_decision_does_not_depend_on_the_order_of_runs() -> None:
     decisions = []
     for number in range(20):
         order = np.random.default_rng(number).permutation(len(outcomes))
-        look = eliminate_recipes(rule, rank_by_loss([outcomes[i] for i in order], ties=()), first=None, next_seeds=())
+        look = eliminate_recipes(
+            rule, rank_by_loss([outcomes[i] for i in order], ties=()), first_analysis=None, next_seeds=()
+        )
         decisions.append([(entry["recipe"]["study"], entry["said"]) for entry in look["recipes"]])
     assert decisions == decisions[:1] * 20
     assert [name for name, verdict in decisions[0] if verdict.startswith("promoted")] == [
@@ -289,7 +291,7 @@ def test_a_stored_race_continues_with_its_stored_variance() -> None:
     first = {"seeds": 3, "noise": {"sigma": 0.00354, "freedom": 10}, "recipes": entries}
     runs = [Outcome(recipe={"x": x}, seed=seed, label="", loss=means[x], ties={}) for x in means for seed in range(5)]
     look = eliminate_recipes(
-        Promotion(top=2, seeds=(3, 5, 8)), rank_by_loss(runs, ties=()), first=first, next_seeds=(5, 6, 7)
+        Promotion(top=2, seeds=(3, 5, 8)), rank_by_loss(runs, ties=()), first_analysis=first, next_seeds=(5, 6, 7)
     )
     assert look["needed"] == pytest.approx(0.00453, abs=1e-5)
     assert [entry["goes_on"] for entry in look["recipes"]] == [True] * 3 + [False] * 3

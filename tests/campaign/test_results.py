@@ -82,7 +82,7 @@ def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, caps
     assert resume(campaign.folder) == 1  # a diverged run is not rerun
     lines = capsys.readouterr().out.splitlines()
     assert any("after the selection" in line and line.endswith("optim.lr=0.004 optim.weight_decay=0") for line in lines)
-    (late,) = read_results(campaign)[0].late
+    (late,) = read_results(campaign)[0].late_recipes
     assert late.rank == 1 and late.loss == 2.0
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import recipe_differences, run_label
+from llama_c4.config.identity import build_run_label, list_recipe_differences
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.sweep import plan_sweep
 
@@ -21,8 +21,8 @@ def test_arguments_are_saved_and_part_of_the_recipe(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(to_yaml(config))
     assert load_config(tmp_path) == config == compose_config(to_overrides(config))
     changed = load_config(tmp_path, ["optim.init_args.inner.eps=1e-6"])
-    assert recipe_differences(config, changed) == ["optim.init_args.inner.eps: 1e-08 → 1e-06"]
-    assert run_label(config).startswith("20m-lion-lr0.001-wd0-s42-")
+    assert list_recipe_differences(config, changed) == ["optim.init_args.inner.eps: 1e-08 → 1e-06"]
+    assert build_run_label(config).startswith("20m-lion-lr0.001-wd0-s42-")
 
 
 def test_arguments_are_swept() -> None:

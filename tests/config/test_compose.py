@@ -15,7 +15,7 @@ import yaml
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs, initialize_hydra
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import added_settings
+from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
 
@@ -391,7 +391,7 @@ def test_old_saved_config_gets_the_backward_compatible_value(tmp_path: Path) -> 
 def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str, tmp_path: Path) -> None:
     config = compose_config(["experiment=demo", f"lr_schedule={schedule}", "evaluation.samples=0"])
     tree = yaml.safe_load(to_yaml(config))
-    for group, name in (key.split(".") for key in added_settings()):
+    for group, name in (key.split(".") for key in get_legacy_defaults()):
         tree[group].pop(name, None)
     tree = {group: branch for group, branch in tree.items() if branch}
     assert "trainer" not in tree
@@ -409,7 +409,7 @@ def test_config_saved_by_an_earlier_release_loads(tmp_path: Path) -> None:
 
 def test_added_setting_changes_the_identity_only_if_it_is_used() -> None:
     config = compose_config(["experiment=demo"])
-    assert not select_settings(config, "recipe").keys() & added_settings().keys()
+    assert not select_settings(config, "recipe").keys() & get_legacy_defaults().keys()
     changed = compose_config(["experiment=demo", "data.fixed_tokens=262144"])
     assert select_settings(changed, "recipe")["data.fixed_tokens"] == 262144
 

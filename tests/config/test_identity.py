@@ -16,11 +16,11 @@ from llama_c4.config import conf_files
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.fields import leaves
 from llama_c4.config.identity import (
+    build_run_label,
     diff_settings,
-    recipe_differences,
+    list_recipe_differences,
     recipe_identity,
     run_folder,
-    run_label,
     select_settings,
 )
 
@@ -77,7 +77,7 @@ ADAPTIVE = ["topology=adaptive_consensus"]
 @pytest.mark.parametrize("key", RECIPE_CHANGES)
 def test_a_recipe_setting_changes_the_identity_and_is_named(key: str) -> None:
     other = compose_config([f"{key}={RECIPE_CHANGES[key]}"])
-    differences = recipe_differences(BASE, other)
+    differences = list_recipe_differences(BASE, other)
     assert recipe_identity(other) != recipe_identity(BASE)
     assert [d.split(":")[0] for d in differences] == [key]
 
@@ -85,7 +85,9 @@ def test_a_recipe_setting_changes_the_identity_and_is_named(key: str) -> None:
 @pytest.mark.parametrize("key", OTHER_CHANGES)
 def test_machine_and_observation_settings_keep_the_identity(key: str) -> None:
     other = compose_config([f"{key}={OTHER_CHANGES[key]}"])
-    assert other != BASE and recipe_identity(other) == recipe_identity(BASE) and recipe_differences(BASE, other) == []
+    assert (
+        other != BASE and recipe_identity(other) == recipe_identity(BASE) and list_recipe_differences(BASE, other) == []
+    )
 
 
 def test_the_changes_above_cover_every_setting_of_the_run() -> None:
@@ -148,7 +150,7 @@ def test_a_packed_recipe_setting_changes_the_identity_and_is_named(
 ) -> None:
     a, b = compose_config(base), compose_config([*base, *change])
     assert recipe_identity(a) != recipe_identity(b)
-    assert [difference.split(":")[0] for difference in recipe_differences(a, b)] == keys
+    assert [difference.split(":")[0] for difference in list_recipe_differences(a, b)] == keys
 
 
 @pytest.mark.parametrize("change", ["evaluation.per_worker=true", "evaluation.per_worker=false"])
@@ -179,7 +181,7 @@ def test_the_identity_does_not_depend_on_the_order_of_keys(tmp_path: Path) -> No
 
 def test_differences_show_both_values_and_absent_keys() -> None:
     other = compose_config(["optim.lr=0.003", "lr_schedule=wsd", "optim.grad_clip=null"])
-    assert recipe_differences(BASE, other) == [
+    assert list_recipe_differences(BASE, other) == [
         "lr_schedule.decay_fraction: absent → 0.1",
         "lr_schedule.min_lr_ratio: 0.1 → absent",
         "lr_schedule.name: cosine → wsd",
@@ -232,18 +234,18 @@ def test_machine_differences_exclude_recipe_settings() -> None:
 )
 def test_run_name_shows_size_recipe_and_identity(overrides: list[str], start: str) -> None:
     config = compose_config(overrides)
-    label = run_label(config)
+    label = build_run_label(config)
     assert label.startswith(start) and label.endswith(f"-{recipe_identity(config)[:8]}")
     assert re.fullmatch(r"[A-Za-z0-9._-]{1,120}", label)
 
 
 def test_a_run_folder_has_the_name_given_or_the_label() -> None:
     assert run_folder(compose_config(["run.name=1E234", "run.output_dir=o"])) == Path("o/1E234")
-    assert run_folder(BASE) == Path("outputs") / run_label(BASE)
+    assert run_folder(BASE) == Path("outputs") / build_run_label(BASE)
 
 
 def test_invalid_files_of_other_model_sizes_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    expected = conf_files.model_names()
+    expected = conf_files.get_model_names()
     shutil.copytree(conf_files.conf_dir(), tmp_path / "conf")
     for name, text in {"empty": "", "cut": "model: [", "list": "- 1", "value": "model: 5", "null": "model:"}.items():
         (tmp_path / "conf" / "model" / f"{name}.yaml").write_text(text)
@@ -251,4 +253,4 @@ def test_invalid_files_of_other_model_sizes_are_ignored(tmp_path: Path, monkeypa
     monkeypatch.setattr(conf_files, "conf_dir", lambda: tmp_path / "conf")
     monkeypatch.setattr(conf_files, "group_choices", conf_files.group_choices.__wrapped__)
     assert len(conf_files.group_choices()["model"]) == len(expected) + 7  # `llama` has no shape either
-    assert conf_files.model_names.__wrapped__() == expected
+    assert conf_files.get_model_names.__wrapped__() == expected

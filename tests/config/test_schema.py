@@ -6,7 +6,14 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.fields import added_settings, find_leaf, get_fields, get_variants, leaves, nullable_branches
+from llama_c4.config.fields import (
+    find_leaf,
+    get_fields,
+    get_legacy_defaults,
+    get_nullable_sections,
+    get_variants,
+    leaves,
+)
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.group_choices import STARTING_CHOICES, format_variant_overrides
 from llama_c4.config.schema import RunConfig
@@ -79,7 +86,7 @@ def test_the_three_kinds_partition_the_settings() -> None:
     variant = {"model": "llama", "optim": "accum_adamw", "lr_schedule": "linear", "data": "markov", "topology": "sync"}
     expected = [key for key in leaves() if find_leaf(key, variant.get(key.split(".")[0])) is not None]
     # Added settings are not part of the recipe while they have their backward-compatible value.
-    later = {key for key in added_settings() if leaves()[key][0].kind == "recipe"}
+    later = {key for key in get_legacy_defaults() if leaves()[key][0].kind == "recipe"}
     assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later)
 
 
@@ -87,7 +94,7 @@ def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -
     kinds = ("recipe", "machine", "observation")
     packed, adaptive = (compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus"))
     keys = [{key for kind in kinds for key in select_settings(config, kind)} for config in (packed, adaptive)]
-    (branch,) = nullable_branches()
+    (branch,) = get_nullable_sections()
     assert keys[1] - keys[0] == {key for key in leaves() if key.startswith(f"{branch}.")}
     topology = {key for key in leaves() if key.startswith("topology.")}
     assert {key for key in keys[1] if key.startswith("topology.")} == topology

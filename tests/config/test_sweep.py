@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError, TrainingError
-from llama_c4.config.identity import run_label
+from llama_c4.config.identity import build_run_label
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job, plan_sweep
 from llama_c4.launch.sweeps.sweep import run_sweep
@@ -78,7 +78,7 @@ def test_each_per_worker_list_is_one_sweep_value() -> None:
     jobs = plan_sweep([*packed, "optim.lr=[1e-3,2e-3],[3e-3,4e-3],5e-3", "optim.beta1=[0.9,0.95]"])
     assert [job.config.optim.lr for job in jobs] == [(0.001, 0.002), (0.003, 0.004), 0.005]
     assert {job.config.optim.beta1 for job in jobs} == {(0.9, 0.95)}
-    assert len({run_label(job.config) for job in jobs}) == 3
+    assert len({build_run_label(job.config) for job in jobs}) == 3
 
 
 def test_swept_topologies_set_their_recipes() -> None:
@@ -162,7 +162,7 @@ def test_run_name_may_interpolate_swept_keys() -> None:
 
 def test_jobs_of_one_recipe_get_name_suffixes() -> None:
     jobs = plan_sweep(["runtime.threads=1,2"])
-    label = run_label(compose_config([]))
+    label = build_run_label(compose_config([]))
     assert [job.config.run.name for job in jobs] == [f"{label}-runtime.threads_1", f"{label}-runtime.threads_2"]
 
 

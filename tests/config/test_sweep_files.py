@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, with_sweep_axes
+from llama_c4.config.compose import compose_config, prepend_sweep_axes
 from llama_c4.config.conf_files import group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
@@ -43,7 +43,7 @@ RUNS = {
 @cache
 def list_jobs(name: str) -> list[list[str]]:
     """List the overrides of each job of a sweep."""
-    return expand_sweep(with_sweep_axes([f"+sweep={name}"]))
+    return expand_sweep(prepend_sweep_axes([f"+sweep={name}"]))
 
 
 @cache

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import DTYPE, FORMAT, MANIFEST, VERSION, TokenCache, manifest_identity
+from llama_c4.data.cache import DTYPE, FORMAT, MANIFEST, VERSION, TokenCache, compute_manifest_identity
 
 VOCAB_SIZE = 17
 CONTEXT_LENGTH = 4
@@ -62,7 +62,7 @@ def write_cache(
             for name, tokens in splits.items()
         },
     }
-    manifest["identity"] = manifest_identity(manifest)
+    manifest["identity"] = compute_manifest_identity(manifest)
     (path / MANIFEST).write_text(json.dumps(manifest))
     return TokenCache.open(path)
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import MANIFEST, TokenCache, manifest_identity, partial_path
+from llama_c4.data.cache import MANIFEST, TokenCache, compute_manifest_identity, get_partial_path
 from tests.data.small_cache import SHARD_TOKENS, TRAIN_TOKENS, small_tokens, write_cache
 
 
@@ -22,7 +22,7 @@ def cache(tmp_path: Path) -> TokenCache:
 def edit_manifest(path: Path, *, sign: bool, **changes: Any) -> None:
     manifest = {**json.loads((path / MANIFEST).read_text()), **changes}
     if sign:
-        manifest["identity"] = manifest_identity(manifest)
+        manifest["identity"] = compute_manifest_identity(manifest)
     (path / MANIFEST).write_text(json.dumps(manifest))
 
 
@@ -154,7 +154,7 @@ def test_missing_cache_error_shows_the_prepare_command(tmp_path: Path) -> None:
 
 
 def test_unfinished_preparation_is_not_opened(cache: TokenCache) -> None:
-    cache.path.rename(partial_path(cache.path))
+    cache.path.rename(get_partial_path(cache.path))
     with pytest.raises(DataError, match=r"incomplete \(cache.partial\)"):
         TokenCache.open(cache.path)
 
@@ -163,5 +163,5 @@ def test_the_identity_depends_on_every_shard_and_not_on_the_order_of_keys(tmp_pa
     one, two = write_cache(tmp_path / "1"), write_cache(tmp_path / "2")
     other = write_cache(tmp_path / "3", validation=small_tokens(30, seed=9))
     assert one.identity == two.identity != other.identity
-    assert manifest_identity(dict(reversed(one.manifest.items()))) == one.identity
+    assert compute_manifest_identity(dict(reversed(one.manifest.items()))) == one.identity
     assert one.shard_tokens == SHARD_TOKENS

@@ -80,7 +80,7 @@ def test_different_corrupt_and_oversized_sets_are_rejected(cache: TokenCache, tm
     content = bytearray((folder / "train_tokens.npy").read_bytes())
     content[-1] ^= 1
     (folder / "train_tokens.npy").write_bytes(content)
-    with pytest.raises(DataError, match=r"train_tokens\.npy: is corrupt"):
+    with pytest.raises(DataError, match=r"train_tokens\.npy is corrupt"):
         make_fixed_set(folder, cache, RULE)
     with pytest.raises(DataError, match=r"has 16 blocks of 8 targets.* 17"):
         write_fixed_set(

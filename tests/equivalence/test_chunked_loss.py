@@ -11,7 +11,7 @@ from torch import Tensor
 
 from llama_c4.model.ops import cross_entropy as losses
 from llama_c4.model.ops import linear
-from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum, cross_entropy_sum, target_losses
+from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum, compute_token_losses, cross_entropy_sum
 from tests.tiny_llama import tiny_llama
 
 ROWS, C, V = 23, 12, 50
@@ -183,5 +183,5 @@ def test_small_loss_stays_precise_with_large_logits() -> None:
     hidden, weight = torch.zeros(1, 1, 4), torch.zeros(8, 4)
     hidden[..., 0], weight[:, 0] = 1.0, 64.0  # offset shared by all logits
     weight[1:, 0] -= 7.0
-    loss = target_losses(hidden, weight, torch.zeros(1, 1, dtype=torch.long))
+    loss = compute_token_losses(hidden, weight, torch.zeros(1, 1, dtype=torch.long))
     assert float(loss) == pytest.approx(math.log1p(7 * math.exp(-7)), rel=1e-4)

@@ -48,13 +48,13 @@ def test_all_passes_of_a_float32_model_give_the_loss_of_its_blocks(cache: TokenC
     direct = evaluate_blocks(
         model, cache.validation, BLOCKS, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
-    losses = passes(cache).losses(model)
+    losses = passes(cache).compute_losses(model)
     assert losses == pytest.approx(dict.fromkeys(("training", "evaluation", "full_precision"), direct.loss), rel=1e-6)
 
 
 def test_full_precision_pass_ignores_the_run_precision(cache: TokenCache) -> None:
     model = tiny_llama(dtype=torch.float32, attention="auto", loss="chunked")
-    full, bfloat16 = (passes(cache, precision).losses(model) for precision in ("float32", "bfloat16"))
+    full, bfloat16 = (passes(cache, precision).compute_losses(model) for precision in ("float32", "bfloat16"))
     assert bfloat16["full_precision"] == full["evaluation"]
     assert 0 < abs(bfloat16["evaluation"] - full["evaluation"]) < 0.05
 

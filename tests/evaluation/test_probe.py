@@ -66,7 +66,7 @@ class Engine:
 
 def test_subset_has_only_full_blocks_and_full_split_includes_the_remainder(cache: TokenCache) -> None:
     model = TinyModel()
-    subset, full = validator(cache).subset(model), validator(cache).full(model)
+    subset, full = validator(cache).evaluate_subset(model), validator(cache).evaluate_full_split(model)
     assert (subset.num_blocks, subset.num_targets) == (7, 28)
     assert (full.num_blocks, full.num_targets) == (8, 29)
 
@@ -78,7 +78,7 @@ def test_subset_equals_the_direct_loss_of_its_blocks(cache: TokenCache) -> None:
     direct = evaluate_blocks(
         model, cache.validation, indices, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
-    assert small.subset(model) == direct
+    assert small.evaluate_subset(model) == direct
 
 
 def test_subset_is_read_once_and_cached(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,10 +90,10 @@ def test_subset_is_read_once_and_cached(cache: TokenCache, monkeypatch: pytest.M
 
     monkeypatch.setattr(TokenSplit, "read", recording)
     cached = validator(cache, subset_blocks=4)
-    first = cached.subset(TinyModel())
+    first = cached.evaluate_subset(TinyModel())
     scan = list(starts)
     assert scan == sorted(scan)
-    assert cached.subset(TinyModel()) == first
+    assert cached.evaluate_subset(TinyModel()) == first
     assert starts == scan
 
 
@@ -117,9 +117,9 @@ def test_only_batches_of_the_full_size_run_compiled(cache: TokenCache, monkeypat
 
     monkeypatch.setattr(torch, "compile", counting)
     model, both = TinyModel(), validator(cache, compile_mode="default")
-    both.subset(model)  # 3 + 3 + 1 blocks
-    both.full(model)  # 3 + 3 + 2 blocks
-    both.subset(model)
+    both.evaluate_subset(model)  # 3 + 3 + 1 blocks
+    both.evaluate_full_split(model)  # 3 + 3 + 2 blocks
+    both.evaluate_subset(model)
     assert modes == ["default"]
     assert shapes == [(3, 4)] * 6
 
@@ -128,7 +128,7 @@ def test_probe_is_due_at_epoch_ends_and_records_its_position(cache: TokenCache) 
     model, probe = TinyModel(), SubsetProbe(validator(cache), PLAN)
     assert [probe.due(PLAN.update(i)) for i in range(6)] == [False, True, False, True, False, True]
     record = probe.measure(Engine(model), Progress(update=4, sequences=12))
-    expected = validator(cache).subset(model)
+    expected = validator(cache).evaluate_subset(model)
     assert record.pop("seconds") > 0
     assert record == {
         "kind": "validation",
@@ -164,24 +164,26 @@ def test_sample_blocks_sets_the_training_sample_size(cache: TokenCache) -> None:
     expected = evaluate_blocks(
         model, cache.train, blocks, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
-    assert sampled.training_sample(model) == expected
-    assert validator(cache, sampled_train_tokens=8, sample_blocks=7).training_sample(model).num_blocks == 2
+    assert sampled.evaluate_training_sample(model) == expected
+    assert validator(cache, sampled_train_tokens=8, sample_blocks=7).evaluate_training_sample(model).num_blocks == 2
 
 
 def test_validation_context_can_be_longer_than_the_training_context(cache: TokenCache) -> None:
     model, longer = TinyModel(), validator(cache, context_length=12, sampled_train_tokens=40)
-    assert (longer.subset(model).num_blocks, longer.subset(model).num_targets) == (2, 24)
-    full = longer.full(model)  # the remainder of 5 targets is padded
+    assert (longer.evaluate_subset(model).num_blocks, longer.evaluate_subset(model).num_targets) == (2, 24)
+    full = longer.evaluate_full_split(model)  # the remainder of 5 targets is padded
     assert (full.num_blocks, full.num_targets) == (3, 29)
-    assert full.loss == pytest.approx(validator(cache).full(model).loss, abs=1e-6)
-    assert longer.training_sample(model) == validator(cache, sampled_train_tokens=40).training_sample(model)
+    assert full.loss == pytest.approx(validator(cache).evaluate_full_split(model).loss, abs=1e-6)
+    assert longer.evaluate_training_sample(model) == validator(cache, sampled_train_tokens=40).evaluate_training_sample(
+        model
+    )
     with pytest.raises(DataError, match=r"evaluation\.context_length=30"):
         validator(cache, context_length=30)
 
 
 def test_training_sample_is_exempt_from_the_entropy_floor(tmp_path: Path) -> None:
     high = write_cache(tmp_path / "high", entropy_floor=1e6)
-    assert validator(high, sampled_train_tokens=40).training_sample(TinyModel()).num_blocks == 10
+    assert validator(high, sampled_train_tokens=40).evaluate_training_sample(TinyModel()).num_blocks == 10
 
 
 def test_sample_larger_than_the_training_split_is_rejected(cache: TokenCache) -> None:
@@ -212,7 +214,7 @@ def test_non_finite_loss_error_names_the_update(cache: TokenCache) -> None:
 
 def test_entropy_floor_of_the_cache_is_checked(tmp_path: Path) -> None:
     high = write_cache(tmp_path / "high", entropy_floor=1e6)
-    for evaluate in (validator(high).subset, validator(high).full):
+    for evaluate in (validator(high).evaluate_subset, validator(high).evaluate_full_split):
         with pytest.raises(TrainingError, match="leak"):
             evaluate(TinyModel(), update=1)
 

@@ -16,7 +16,7 @@ import pytest
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.launch.local import LocalCluster, _Queue, visible_gpus
+from llama_c4.launch.local import LocalCluster, _Queue, list_visible_gpus
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import SlotPaths, count_planned_slots, read_record
 from llama_c4.launch.stages import Cluster
@@ -180,7 +180,7 @@ def test_the_gpu_list_ends_at_the_first_invalid_entry_as_in_cuda(
     chosen: str, gpus: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", chosen)
-    assert visible_gpus() == gpus
+    assert list_visible_gpus() == gpus
 
 
 DRIVE = """

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.launch.local import _Queue
-from llama_c4.launch.local_gpus import CUDA, HIP, ROCR, visible_gpus
+from llama_c4.launch.local_gpus import CUDA, HIP, ROCR, list_visible_gpus
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.stages import stage_of
 
@@ -23,10 +23,10 @@ def _no_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_mig_instances_count_separately_and_do_not_shift_later_gpus(tmp_path: Path) -> None:
-    assert visible_gpus() == []
+    assert list_visible_gpus() == []
     (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho '{LISTING}'\n")
     (tmp_path / "nvidia-smi").chmod(0o755)
-    assert visible_gpus() == ["MIG-a0", "MIG-a1", "1"]
+    assert list_visible_gpus() == ["MIG-a0", "MIG-a1", "1"]
 
 
 @pytest.mark.parametrize(("name", "expected"), [(HIP, ["2", "5"]), (ROCR, ["0", "1"])])

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from llama_c4.metrics.console import BarSink, GuardedStream, PlainSink, build_display, open_log, render_bar
-from llama_c4.metrics.console_text import TimeLeft, format_record
+from llama_c4.metrics.console_text import RemainingTimeEstimator, format_record
 from llama_c4.metrics.pack_console import PackDisplay
 from llama_c4.metrics.sinks import FINAL
 from llama_c4.training_plan import TrainingPlan
@@ -112,7 +112,7 @@ def test_a_record_of_another_kind_is_shown_with_its_fields() -> None:
 
 
 def test_time_left_uses_the_wall_clock_throughput_of_this_attempt() -> None:
-    time_left = TimeLeft(1000)
+    time_left = RemainingTimeEstimator(1000)
     assert time_left.seconds_left(100) is None
     time_left.add(train(targets=100, elapsed_seconds=50.0, targets_per_second=10.0))
     assert time_left.seconds_left(100) == 90.0
@@ -122,7 +122,7 @@ def test_time_left_uses_the_wall_clock_throughput_of_this_attempt() -> None:
 
 def test_time_left_includes_the_final_evaluation_after_a_validation() -> None:
     clock = Clock()
-    time_left = TimeLeft(1000, 1024, clock)
+    time_left = RemainingTimeEstimator(1000, 1024, clock)
     time_left.add(train(targets=100, elapsed_seconds=50.0, targets_per_second=10.0))
     assert time_left.seconds_left(100) == 90.0
     time_left.add(validation(1, 3.5, num_targets=256, seconds=0.5))
@@ -181,7 +181,7 @@ def test_narrow_bar_keeps_the_most_important_fields() -> None:
 
 @pytest.mark.parametrize(("targets", "filled"), [(0, 0), (204_035_584, 20), (408_071_168, 40)])
 def test_the_bar_is_filled_in_proportion(targets: int, filled: int) -> None:
-    text = bar(200, targets=targets, can_draw=False)
+    text = bar(200, targets=targets, supports_unicode=False)
     assert text.startswith("#" * filled + "-" * (40 - filled) + " ")
 
 

@@ -41,7 +41,7 @@ def preset(name: str) -> LlamaConfig:
 @pytest.mark.parametrize(("name", "counts"), PRESETS.items())
 def test_presets_have_their_published_parameter_counts(name: str, counts: tuple[int, int]) -> None:
     config = preset(name)
-    assert (accounting.num_parameters(config), accounting.num_non_embedding(config)) == counts
+    assert (accounting.num_parameters(config), accounting.num_non_embedding_parameters(config)) == counts
 
 
 @pytest.mark.parametrize("name", PRESETS)

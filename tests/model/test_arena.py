@@ -130,7 +130,7 @@ def test_editing_the_arena_between_forward_and_backward_is_an_error() -> None:
 
 def test_layout_mean_averages_rows_and_worker_selects_a_row() -> None:
     model, arena = build_arena()
-    mean, worker = arena.layout.mean(arena.parameters), arena.layout.worker(arena.parameters, 2)
+    mean, worker = arena.layout.mean(arena.parameters), arena.layout.worker_views(arena.parameters, 2)
     for name, p in model.named_parameters():
         torch.testing.assert_close(mean[name], (p[0] + p[1] + p[2]) / N, rtol=1e-15, atol=1e-17)
         assert torch.equal(worker[name], p[2])

@@ -126,7 +126,7 @@ def test_some_gradients_are_zero_at_initialization() -> None:
     assert not any(grads[name].any() for name in ("mudd_w1", "mudd_gate_w1", "smear_gate"))
     up, down = grads["mlp_bank"].unbind(1)
     assert not up.any()
-    assert [bool(entry.any()) for entry in down] == [entry != speedrun_layout.REMOVED_MLP for entry in range(12)]
+    assert [bool(entry.any()) for entry in down] == [entry != speedrun_layout.UNUSED_MLP_INDEX for entry in range(12)]
 
 
 def test_changing_a_token_leaves_earlier_losses_bitwise_unchanged() -> None:
@@ -205,7 +205,10 @@ def test_published_config_has_the_published_counts() -> None:
     sizes = {name: math.prod(shape) for name, shape in speedrun_layout.parameter_shapes(config).items()}
     assert (sizes["qk_bank"], sizes["vo_bank"], sizes["mlp_bank"]) == (8_257_536, 8_257_536, 51_904_512)
     assert (sizes["lm_head"], sizes["value_embeds"]) == (38_633_472, 154_533_888)
-    assert (accounting.num_parameters(config), accounting.num_non_embedding(config)) == (261_799_411, 68_632_051)
+    assert (accounting.num_parameters(config), accounting.num_non_embedding_parameters(config)) == (
+        261_799_411,
+        68_632_051,
+    )
     assert speedrun_layout.matmul_macs_per_token(config) == 98_806_656
     model = Speedrun(config, attention="auto", loss="plain", device="meta")
     assert {name: p.numel() for name, p in model.named_parameters()} == sizes
@@ -232,7 +235,7 @@ def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
     tokens[1, ::37] = BEGIN  # the other row is one document
     hidden, lengths = model.hidden, []
     unsplit = hidden(tokens)
-    torch.testing.assert_close(model.hidden_in_pieces(tokens, hidden), unsplit, rtol=0, atol=1e-11)
+    torch.testing.assert_close(model.hidden_by_subsequence(tokens, hidden), unsplit, rtol=0, atol=1e-11)
 
     def traced(piece: Tensor) -> Tensor:
         lengths.append(piece.shape[-1])

@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 import torch
-from llama_c4.benchmark.traffic import Speeds, Traffic, _generated_kernels
+from llama_c4.benchmark.traffic import Speeds, Traffic, _record_generated_kernels
 from torch._inductor import config
 config.benchmark_kernel = True
 table, row = torch.ones(1024, 1024, device="cuda"), torch.ones(64, device="cuda")
@@ -22,7 +22,7 @@ for work in works:
     compiled = torch.compile(work)
     compiled()
     traffic = Traffic(Speeds(1, 1, 1, 1))
-    with _generated_kernels(traffic.record), traffic:
+    with _record_generated_kernels(traffic.record), traffic:
         compiled()
     print(round(sum(calls.bytes_moved for calls in traffic.calls.values())))
 """

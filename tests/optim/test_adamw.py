@@ -10,7 +10,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from llama_c4.optim.param_groups import build_param_groups
 from tests.tiny_training import TinyModel, accum_adamw, adamw
 
@@ -114,7 +114,7 @@ def test_state_loads_across_kernels(saver: str, loader: str) -> None:
     for update in range(2):
         step(uninterrupted, expected_model, update)
         step(first, model, update)
-    saved = named_optimizer_state(first, model)
+    saved = build_named_optimizer_state(first, model)
     second = build_optimizer(adamw(), model, kernel=loader)
     load_optimizer_state(second, model, saved)
     assert second.param_groups[0]["fused"] == (loader in ("auto", "fused"))
@@ -128,7 +128,7 @@ def test_loaded_moments_are_copies() -> None:
     model = TinyModel()
     first, second = (build_optimizer(adamw(), model, kernel="fused") for _ in range(2))
     step(first, model, 0)
-    saved = named_optimizer_state(first, model)
+    saved = build_named_optimizer_state(first, model)
     load_optimizer_state(second, model, saved)
     original = saved["parameters"]["layer"]["exp_avg"].clone()
     step(second, model, 1)

@@ -7,7 +7,13 @@ import math
 import pytest
 import torch
 
-from llama_c4.optim.clipping import clip_scale, gradient_norm, gradient_norms, step_with_scaled_gradients, was_clipped
+from llama_c4.optim.clipping import (
+    compute_clip_scale,
+    compute_worker_gradient_norms,
+    gradient_norm,
+    step_with_scaled_gradients,
+    was_clipped,
+)
 
 
 def test_norm_is_over_all_tensors_together() -> None:
@@ -30,7 +36,7 @@ def test_norm_is_independent_of_the_split_into_tensors() -> None:
 
 def test_each_worker_has_the_norm_of_its_own_row() -> None:
     rows = torch.randn(3, 10_007, generator=torch.Generator().manual_seed(3))
-    assert gradient_norms(rows).tolist() == pytest.approx(rows.double().norm(dim=1).tolist(), rel=1e-6)
+    assert compute_worker_gradient_norms(rows).tolist() == pytest.approx(rows.double().norm(dim=1).tolist(), rel=1e-6)
 
 
 @pytest.mark.parametrize("fused", [True, False])
@@ -58,5 +64,5 @@ def test_one_bad_element_makes_the_norm_not_finite(bad: float) -> None:
 def test_scale_is_1_inside_the_threshold_and_threshold_over_norm_outside() -> None:
     norms = torch.tensor([0.5, 1.0 - 1e-6, 10.0, 0.0, 1e9], dtype=torch.float64)
     thresholds = torch.tensor([1.0, 1.0, 1.0, 1e-3, math.inf], dtype=torch.float64)
-    assert clip_scale(norms, thresholds).tolist() == [1.0, 1.0, 1.0 / 10.000001, 1.0, 1.0]
+    assert compute_clip_scale(norms, thresholds).tolist() == [1.0, 1.0, 1.0 / 10.000001, 1.0, 1.0]
     assert was_clipped(norms, thresholds).tolist() == [False, False, True, False, False]

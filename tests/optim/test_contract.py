@@ -13,7 +13,7 @@ from torch import nn
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.optim.build import OPTIMIZERS, build_optimizer, set_lr
-from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from tests.optim.cases import (
     BUILT_IN,
     LRS,
@@ -88,9 +88,9 @@ def test_zero_lr_changes_only_the_state(name: str) -> None:
     optimizer = build_optimizer(optim_config(name), model, kernel="auto")
     step(optimizer, model, 2)
     assert LRS[2] == 0 and bitwise_equal(weights(model), before)
-    assert {int(state.get("step", 1)) for state in named_optimizer_state(optimizer, model)["parameters"].values()} == {
-        1
-    }
+    assert {
+        int(state.get("step", 1)) for state in build_named_optimizer_state(optimizer, model)["parameters"].values()
+    } == {1}
 
 
 @every_optimizer
@@ -132,7 +132,10 @@ def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
     for update in range(7):
         file = io.BytesIO()
         torch.save(
-            {"model": expected_model.state_dict(), "optimizer": named_optimizer_state(uninterrupted, expected_model)},
+            {
+                "model": expected_model.state_dict(),
+                "optimizer": build_named_optimizer_state(uninterrupted, expected_model),
+            },
             file,
         )
         files.append(file)
@@ -147,7 +150,7 @@ def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
             step(optimizer, model, update)
         assert bitwise_equal(weights(model), weights(expected_model)), cut
         assert bitwise_equal(
-            named_optimizer_state(optimizer, model), named_optimizer_state(uninterrupted, expected_model)
+            build_named_optimizer_state(optimizer, model), build_named_optimizer_state(uninterrupted, expected_model)
         ), cut
 
 
@@ -159,7 +162,7 @@ def test_state_loads_across_kernels(name: str, saver: str) -> None:
     for update in range(3):
         step(first, model, update)
     second = build_optimizer(optim, model, kernel="plain" if saver == "auto" else "auto")
-    load_optimizer_state(second, model, named_optimizer_state(first, model))
+    load_optimizer_state(second, model, build_named_optimizer_state(first, model))
     for update in range(3, 5):
         step(second, model, update)
     for key, p in model.named_parameters():
@@ -173,10 +176,10 @@ def test_state_of_another_optimizer_is_rejected(name: str, other: str) -> None:
     theirs, ours = (build_optimizer(optim_config(n), model, kernel="auto") for n in (other, name))
     step(theirs, model, 0)
     if name == other:
-        load_optimizer_state(ours, model, named_optimizer_state(theirs, model))
+        load_optimizer_state(ours, model, build_named_optimizer_state(theirs, model))
         return
     with pytest.raises(CheckpointError, match=type(theirs).__name__):
-        load_optimizer_state(ours, model, named_optimizer_state(theirs, model))
+        load_optimizer_state(ours, model, build_named_optimizer_state(theirs, model))
     assert not ours.state
 
 
@@ -188,7 +191,7 @@ def test_corrupt_state_is_rejected_without_changes(name: str, damage: str) -> No
     model = tiny_llama()
     first, second = (build_optimizer(optim_config(name), model, kernel="auto") for _ in range(2))
     step(first, model, 0)
-    saved = named_optimizer_state(first, model)
+    saved = build_named_optimizer_state(first, model)
     state = saved["parameters"]["layers.0.ffn.w_up.weight"]
     key = next((key for key in state if key != "step"), None)
     if key is None:

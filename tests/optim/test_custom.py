@@ -12,7 +12,7 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.build import build_optimizer, load_custom_optimizer
-from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from tests.optim.cases import optim_config, step, trained
 from tests.tiny_llama import tiny_llama
 from tests.tiny_training import bitwise_equal, weights
@@ -91,7 +91,7 @@ def test_counters_in_parameter_groups_are_saved() -> None:
     first, second = (build_optimizer(optim, model, kernel="auto") for _ in range(2))
     for update in range(3):
         step(first, model, update)
-    load_optimizer_state(second, model, named_optimizer_state(first, model))
+    load_optimizer_state(second, model, build_named_optimizer_state(first, model))
     for update in range(3, 6):
         step(second, model, update)
     assert bitwise_equal(weights(model), weights(expected))

@@ -10,9 +10,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import AnvilConfig, NorMuonConfig
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.momentum_schedule import momentum_at
+from llama_c4.optim.momentum_schedule import compute_momentum
 from llama_c4.optim.muon_variants import RULES, build_rule, normalize_by_second_moment
-from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.cases import LRS, gradients_at, optim_config, trained
 from tests.optim.references import REFERENCES
@@ -79,7 +79,7 @@ def test_earlier_rule_versions_work_and_reject_each_others_state(
     earlier, published = (build_optimizer(o, model, kernel=kernel) for o in (optim, optim_config(rule)))
     earlier.step()
     with pytest.raises(CheckpointError, match=f"'{rule}/{version}'.*'{rule}/{version + 1}'"):
-        load_optimizer_state(published, model, named_optimizer_state(earlier, model))
+        load_optimizer_state(published, model, build_named_optimizer_state(earlier, model))
 
 
 def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
@@ -153,9 +153,12 @@ def test_momentum_warms_up_holds_and_cools_down_linearly() -> None:
     config = optim_config("normuon", *overrides)
     assert isinstance(config, NorMuonConfig)
     expected = [0.85, 0.875, 0.9, 0.925, 0.95, 0.95, 0.95, 0.9, 0.85, 0.85]
-    assert [momentum_at(t, config) for t in range(10)] == pytest.approx(expected, abs=1e-15)
+    assert [compute_momentum(t, config) for t in range(10)] == pytest.approx(expected, abs=1e-15)
     no_warmup = compose_config(["optim=anvil", "optim.momentum_warmup_steps=0"]).optim
-    assert isinstance(no_warmup, AnvilConfig) and momentum_at(0, no_warmup) == momentum_at(9999, no_warmup) == 0.93
+    assert (
+        isinstance(no_warmup, AnvilConfig)
+        and compute_momentum(0, no_warmup) == compute_momentum(9999, no_warmup) == 0.93
+    )
 
 
 def test_slow_momentum_is_used_from_engage_step() -> None:

@@ -18,10 +18,10 @@ from llama_c4.config.schema import SpeedrunOptimConfig
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.recording.second_order import build_norm_ball
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.momentum_schedule import momentum_at, rescale_steps
-from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
-from llama_c4.optim.stability_threshold import stability_scale
-from llama_c4.optim.weight_decay import decay_rates
+from llama_c4.optim.momentum_schedule import compute_momentum, rescale_steps
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.stability_threshold import compute_stability_scale
+from llama_c4.optim.weight_decay import compute_decay_rates
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.references import ANVIL
@@ -191,7 +191,7 @@ def test_resume_after_any_update_is_bitwise_exact(dtype: torch.dtype) -> None:
     for cut in range(1, 6):
         model = speedrun_parameters(dtype)
         file = io.BytesIO()
-        torch.save(named_optimizer_state(stepped(model, optim, range(cut)), model), file)
+        torch.save(build_named_optimizer_state(stepped(model, optim, range(cut)), model), file)
         file.seek(0)
         optimizer = build_optimizer(optim, model, kernel="auto", num_updates=6)
         load_optimizer_state(optimizer, model, torch.load(file, weights_only=True))
@@ -200,7 +200,9 @@ def test_resume_after_any_update_is_bitwise_exact(dtype: torch.dtype) -> None:
             set_lr(optimizer, 0.01 * (update + 1))
             optimizer.step()
         assert bitwise_equal(weights(model), weights(uninterrupted))
-        assert bitwise_equal(named_optimizer_state(optimizer, model), named_optimizer_state(finished, uninterrupted))
+        assert bitwise_equal(
+            build_named_optimizer_state(optimizer, model), build_named_optimizer_state(finished, uninterrupted)
+        )
 
 
 TABLE = {  # factor of the learning rate, β1, β2, factor of the decay 0.005
@@ -243,14 +245,14 @@ def test_stability_scale_uses_adam_entries_and_holds_matrices_fixed() -> None:
     model = speedrun_parameters()
     optimizer = stepped(model, speedrun("optim.adam.eps=0.01"), range(3))
     layout, parameters = FlatLayout.from_model(model), list(model.parameters())
-    scale = stability_scale(optimizer, parameters)
+    scale = compute_stability_scale(optimizer, parameters)
     assert all(not layout.view(scale, name).any() for name in BANKS)
     state, lr = optimizer.state[model.get_parameter("value_embeds")], 0.03 * 0.008 / 0.023 * 70
     # The update is lr · m / preconditioner, and a gradient that alternates in sign leaves m = g (1 − β1) / (1 + β1).
     correction = math.sqrt(1 - 0.95**3) / (1 - 0.75**3)
     expected = lr * correction * (1 - 0.75) / (1 + 0.75) / 2 / (state["exp_avg_sq"].sqrt() + 0.01)
     torch.testing.assert_close(layout.view(scale, "value_embeds") ** 2, expected)
-    assert decay_rates(optimizer, parameters) is None
+    assert compute_decay_rates(optimizer, parameters) is None
 
 
 @pytest.mark.parametrize(
@@ -280,7 +282,7 @@ def test_engine_passes_the_run_length_to_the_optimizer() -> None:
 def test_momentum_matches_the_published_run() -> None:
     expected = {0: 0.85, 69: 0.928857, 70: 0.93, 151: 0.93, 335: 0.93, 336: 0.924667, 349: 0.855333}
     config = rescale_steps(speedrun(), 350)
-    assert {t: momentum_at(t, config) for t in expected} == pytest.approx(expected, abs=6e-7)
+    assert {t: compute_momentum(t, config) for t in expected} == pytest.approx(expected, abs=6e-7)
 
 
 def test_step_beyond_rescaled_from_is_rejected() -> None:

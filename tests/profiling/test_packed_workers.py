@@ -11,7 +11,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.profiling.cli import format_table
 from llama_c4.profiling.interleave import Result
-from llama_c4.profiling.packed_workers import build_candidates, build_columns, run_packed_benchmark, with_workers
+from llama_c4.profiling.packed_workers import build_candidates, build_columns, replace_num_workers, run_packed_benchmark
 from llama_c4.profiling.protocol import TimingProtocol
 from tests.end_to_end.conftest import DATA, SHAPE
 
@@ -60,13 +60,13 @@ def test_table_shows_median_speedup_and_failures() -> None:
 
 def test_changing_worker_count_keeps_the_global_batch() -> None:
     config = compose_config(SMALLEST)
-    assert [with_workers(config, n).training.micro_batch_size for n in (1, 2, 4)] == [12, 6, 3]
+    assert [replace_num_workers(config, n).training.micro_batch_size for n in (1, 2, 4)] == [12, 6, 3]
     with pytest.raises(ConfigError, match=r"(?s)192.*topology\.num_workers"):
-        with_workers(config, 8)
+        replace_num_workers(config, 8)
     with pytest.raises(ConfigError, match=r"topology\.num_workers=5000: .* less than or equal to 1024"):
-        with_workers(config, 5000)
+        replace_num_workers(config, 5000)
     with pytest.raises(ConfigError, match=r"topology\.streams=shared"):
-        with_workers(compose_config([*SHAPE, "topology=identity", "training.batch_tokens=192"]), 4)
+        replace_num_workers(compose_config([*SHAPE, "topology=identity", "training.batch_tokens=192"]), 4)
 
 
 @pytest.mark.parametrize(("overrides", "expected"), [([], True), (["runtime.batch_workers=false"], False)])

@@ -13,7 +13,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.profiling import throughput
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
-from llama_c4.profiling.throughput import run_throughput_benchmark, with_micro_batch
+from llama_c4.profiling.throughput import replace_micro_batch_size, run_throughput_benchmark
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.hardware.memory import read_total_memory
 from tests.profiling.test_tuner import SMALLEST
@@ -115,7 +115,7 @@ def test_unsupported_recipe_is_rejected_before_measuring(override: str, key: str
 
 
 def test_micro_batch_size_applies_per_packed_worker() -> None:
-    training = with_micro_batch(compose_config(["topology=packed4_awc"]), 8).training
+    training = replace_micro_batch_size(compose_config(["topology=packed4_awc"]), 8).training
     assert (training.micro_batch_size, training.batch_tokens) == (8, 4 * 8 * 1024)
 
 
@@ -124,7 +124,7 @@ def test_real_runs_stop_at_the_memory_estimate(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overrides = [word for word in SMALLEST if "batch_tokens" not in word]
-    needed = estimate_run_memory(with_micro_batch(compose_config(overrides), 8), "cpu")
+    needed = estimate_run_memory(replace_micro_batch_size(compose_config(overrides), 8), "cpu")
     monkeypatch.setattr(throughput, "LARGEST_MEMORY_SHARE", needed / (read_total_memory(torch.device("cpu")) or 1))
     assert run_throughput_benchmark(overrides, PROTOCOL, records=tmp_path / "records") == 0
     out = capsys.readouterr().out

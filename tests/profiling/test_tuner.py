@@ -99,7 +99,7 @@ def test_fastest_candidate_within_memory_limit_wins(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(tuner, "run_candidate", candidate)
     results: list[CandidateResult] = []
     overrides = [*SMALLEST, "training.batch_tokens=512"]
-    best = tune(overrides, PROTOCOL, further=False, budget_minutes=1, on_result=results.append)
+    best = tune(overrides, PROTOCOL, tune_extra_settings=False, budget_minutes=1, on_result=results.append)
     assert best.settings["training.micro_batch_size"] == 16 and len(results) == 8
 
 
@@ -116,7 +116,7 @@ def test_overrides_and_recipe_micro_batches_are_not_varied(monkeypatch: pytest.M
     packed = [*SMALLEST, "training.batch_tokens=256", "training.micro_batch_size=4", "topology=packed4_awc"]
     full_batch = [*SHAPE, *DATA, "trainer=full_batch", "data.fixed_tokens=512"]
     for overrides in (explicit, packed, full_batch):
-        tune(overrides, PROTOCOL, further=False, budget_minutes=1, on_result=lambda tried: None)
+        tune(overrides, PROTOCOL, tune_extra_settings=False, budget_minutes=1, on_result=lambda tried: None)
     assert tried == [
         ["training.micro_batch_size=8", "runtime.compile=False"],
         ["training.micro_batch_size=4", "runtime.compile=False"],
@@ -202,19 +202,24 @@ def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyP
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     monkeypatch.setattr(tuner, "run_candidate", candidate)
-    options = {"further": False, "budget_minutes": 1, "records": tmp_path / "benchmarks.jsonl", "profile": None}
+    options = {
+        "tune_extra_settings": False,
+        "budget_minutes": 1,
+        "records": tmp_path / "benchmarks.jsonl",
+        "profile": None,
+    }
     assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **options) == 130
     assert "micro_batch_size: 4" in (tmp_path / "runtime/tuned.yaml").read_text(), "the second one"
 
 
 def test_exhausted_budget_is_reported() -> None:
     with pytest.raises(TrainingError, match=r"--budget-minutes 1e-09"):
-        tune(SMALLEST, PROTOCOL, further=False, budget_minutes=1e-9, on_result=print)
+        tune(SMALLEST, PROTOCOL, tune_extra_settings=False, budget_minutes=1e-9, on_result=print)
 
 
 def test_data_parallel_run_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"runtime\.processes=2"):
-        tune([*SMALLEST, "runtime.processes=2"], PROTOCOL, further=False, budget_minutes=1, on_result=print)
+        tune([*SMALLEST, "runtime.processes=2"], PROTOCOL, tune_extra_settings=False, budget_minutes=1, on_result=print)
 
 
 def test_budget_reserves_time_for_rerun_and_reports_skipped_candidates(
@@ -232,7 +237,12 @@ def test_budget_reserves_time_for_rerun_and_reports_skipped_candidates(
     monkeypatch.setattr(tuner, "measure_runs", fake_measure_runs)
     monkeypatch.setattr(tuner, "format_result", lambda tried: "")
     monkeypatch.setattr(tuner, "_save_best", lambda *_: None)
-    options = {"further": False, "budget_minutes": 1, "records": tmp_path / "benchmarks.jsonl", "profile": None}
+    options = {
+        "tune_extra_settings": False,
+        "budget_minutes": 1,
+        "records": tmp_path / "benchmarks.jsonl",
+        "profile": None,
+    }
     assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **options) == 0
     assert limits == [60, 20, 20], "two candidates, then the rerun"
     output = capsys.readouterr().out
@@ -275,7 +285,7 @@ def test_extra_setting_is_kept_only_above_min_speedup(monkeypatch: pytest.Monkey
     monkeypatch.setattr(tuner, "run_candidate", candidate)
     results: list[CandidateResult] = []
     open_device = [item for item in SMALLEST if item != "runtime.device=cpu"]
-    best = tune(open_device, PROTOCOL, further=True, budget_minutes=1, on_result=results.append)
+    best = tune(open_device, PROTOCOL, tune_extra_settings=True, budget_minutes=1, on_result=results.append)
     assert best.settings["runtime.loss"] == "chunked" and "runtime.threads" not in best.settings
     for key, reason in {
         "runtime.attention": "a CPU has no other kernels",
@@ -295,20 +305,28 @@ def test_gpu_tries_kernels_and_graphs_except_current_settings(
     )
     results: list[CandidateResult] = []
     overrides = ["model=tiny", "runtime=gpu", "training.micro_batch_size=16"]
-    tune(overrides, PROTOCOL, further=True, budget_minutes=1, on_result=results.append)
+    tune(overrides, PROTOCOL, tune_extra_settings=True, budget_minutes=1, on_result=results.append)
     tried = {key: {t.settings[key] for t in results if key in t.settings} for t in results for key in t.settings}
     assert tried["runtime.cuda_graph"] == {True} and {"flash", "cudnn"} <= tried["runtime.attention"]
     assert tried["runtime.compile_mode"] and "default" not in tried["runtime.compile_mode"]
     assert "runtime.threads" not in tried
     on_a_gpu["compile_mode"], results = None, []  # an eager run has no compile mode to vary
-    tune([*overrides, "runtime.compile=false"], PROTOCOL, further=True, budget_minutes=1, on_result=results.append)
+    tune(
+        [*overrides, "runtime.compile=false"],
+        PROTOCOL,
+        tune_extra_settings=True,
+        budget_minutes=1,
+        on_result=results.append,
+    )
     assert results and not any("runtime.compile_mode" in t.settings for t in results)
 
 
 def test_packed_workers_are_tried_batched_and_sequentially(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: measured(settings, 100.0))
     results: list[CandidateResult] = []
-    tune([*SMALLEST, "topology=identity"], PROTOCOL, further=True, budget_minutes=1, on_result=results.append)
+    tune(
+        [*SMALLEST, "topology=identity"], PROTOCOL, tune_extra_settings=True, budget_minutes=1, on_result=results.append
+    )
     values = [tried.settings["runtime.batch_workers"] for tried in results if "runtime.batch_workers" in tried.settings]
     assert values == [True, False]
 
@@ -319,14 +337,14 @@ def test_unwritable_output_fails_before_measuring(tmp_path: Path) -> None:
     bad_profile = {"records": tmp_path / "benchmarks.jsonl", "profile": tmp_path / "file/profile"}
     for paths in (bad_records, bad_profile):
         with pytest.raises(TrainingError, match=r"file/(benchmarks\.jsonl|profile): "):
-            run_benchmark(SMALLEST, PROTOCOL, further=False, budget_minutes=1, **paths)
+            run_benchmark(SMALLEST, PROTOCOL, tune_extra_settings=False, budget_minutes=1, **paths)
 
 
 def test_all_failure_reasons_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     failed = {"status": "host_memory", "reason": "no space"}
     monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: CandidateResult(settings, failed))
     with pytest.raises(TrainingError, match="host_memory: no space"):
-        tune(SMALLEST, PROTOCOL, further=False, budget_minutes=1, on_result=lambda tried: None)
+        tune(SMALLEST, PROTOCOL, tune_extra_settings=False, budget_minutes=1, on_result=lambda tried: None)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")

@@ -232,7 +232,7 @@ def test_folder_without_runs_is_rejected(tmp_path: Path) -> None:
 
 def test_folder_or_image_as_output_is_rejected_before_drawing(tmp_path: Path) -> None:
     (tmp_path / "r.html").mkdir()
-    with pytest.raises(ConfigError, match=r"r\.html: is a folder"):
+    with pytest.raises(ConfigError, match=r"r\.html is a folder"):
         write_report([write_run(tmp_path, "run")], tmp_path / "r.html")
     with pytest.raises(ConfigError, match=r"lr\.pdf: .*lr\.html.*--format pdf"):
         write_report([tmp_path / "run"], tmp_path / "lr.pdf")

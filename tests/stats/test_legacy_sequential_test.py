@@ -114,17 +114,17 @@ def test_error_rate_holds_while_the_baseline_changes(runs, freedom, every):
 def test_a_change_is_judged_after_one_two_and_four_runs():
     rule = LegacyRule(3.0, 16, 0.01, 40, 2.0)
     drop, first = rule.judge([2.9915]), rule.judge([2.99])
-    assert (drop.verdict, drop.runs, drop.gain, drop.needed) == ("drop", 1, pytest.approx(0.0085), 0.0086)
-    assert (first.verdict, first.runs, first.missing) == ("again", 1, 1)
+    assert (drop.verdict, drop.runs, drop.gain, drop.critical_gain) == ("drop", 1, pytest.approx(0.0085), 0.0086)
+    assert (first.verdict, first.runs, first.missing_runs) == ("again", 1, 1)
     assert rule.judge([2.99, 2.99]).verdict == "drop"
-    assert rule.judge([2.98, 2.98]).missing == 2 and rule.judge([2.98, 2.98, 2.98]).missing == 1
+    assert rule.judge([2.98, 2.98]).missing_runs == 2 and rule.judge([2.98, 2.98, 2.98]).missing_runs == 1
     assert rule.judge([2.98, 2.98, 2.98, 2.97]).verdict == "keep"
     assert rule.judge([2.98, 2.98, 2.99, 2.98]).verdict == "drop"
-    assert rule.judge([]) == rule.judge([]) and rule.judge([]).missing == 1
+    assert rule.judge([]) == rule.judge([]) and rule.judge([]).missing_runs == 1
 
 
 def test_more_runs_per_change_detect_smaller_gains():
     noise = Noise.from_sd(NOISE, 60)
     default, larger = (LegacyRule.plan(3, 16, noise, most_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
     assert default.half_power_gain == pytest.approx(0.0067, abs=2e-4)
-    assert larger.half_power_gain < 0.005 and larger.judge([2.9] * 3).missing == 3
+    assert larger.half_power_gain < 0.005 and larger.judge([2.9] * 3).missing_runs == 3

@@ -9,8 +9,8 @@ from llama_c4.stats.variance_components import estimate_variance_components
 
 def test_worked_values():
     components = estimate_variance_components(np.array([[1.0, 2.0], [3.0, 4.0]]))
-    assert [component.deviation**2 for component in components] == pytest.approx([2, 0.5, 0])
-    assert [component.part for component in components] == pytest.approx([0.8, 0.2, 0])
+    assert [component.sd**2 for component in components] == pytest.approx([2, 0.5, 0])
+    assert [component.fraction for component in components] == pytest.approx([0.8, 0.2, 0])
 
 
 @pytest.mark.parametrize("truth", [(1, 1, 1), (4, 0, 1), (0.2, 0.2, 1)])

@@ -74,7 +74,7 @@ def test_optimum_scaling_with_model_size(tmp_path, capsys):
     assert output["size scaling"].startswith("optimum ~ parameters^-0.") and "two points" in output["size scaling"]
     assert all(part in output["transfer"] for part in ("20M", "40M", "Δ loss 0.00"))
     write_grid(tmp_path, parabola(0.004), overrides=("model.num_layers=2", "optim.beta2=0.9"))
-    assert estimate_optima(scan(tmp_path), "optim.lr").over_sizes is None
+    assert estimate_optima(scan(tmp_path), "optim.lr").size_scaling is None
 
 
 def test_json_output(tmp_path, capsys):

@@ -31,7 +31,7 @@ def assert_workers_equal(engine: PackedEngine, workers: list[Worker], *, rtol: f
         for name, p in worker.model.named_parameters():
             torch.testing.assert_close(engine.worker_weights(i)[name], p.detach(), rtol=rtol, atol=1e-14)
         for key, moments in (("exp_avg", worker.m), ("exp_avg_sq", worker.v)):
-            row = engine.arena.layout.worker(engine.optimizers.storages[key], i)
+            row = engine.arena.layout.worker_views(engine.optimizers.storages[key], i)
             for name, moment in moments.items():
                 torch.testing.assert_close(row[name], moment, rtol=rtol, atol=1e-16)
 

@@ -27,7 +27,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, list_displaced_keys
+from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, list_keys_to_unset
 from llama_c4.config.validation.validate import TreeValidator
 from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger
@@ -95,7 +95,7 @@ def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explici
     """
     values = {key: value for key, value in values.items() if value is not None}
     for key in sorted(values.keys() & explicit):
-        for default in list_displaced_keys({key: values[key]}):
+        for default in list_keys_to_unset({key: values[key]}):
             if default in values and default not in explicit:
                 logger.warning(f"{key}={values[key]} replaces {default}={values.pop(default)}")
                 OmegaConf.update(config, default, None)

@@ -58,7 +58,7 @@ class MergedDefaults:
     @cached_property
     def settings(self) -> dict[str, Any]:
         """The run's resolved settings without value overrides. Do not modify them."""
-        with current_config(config := self.copy()):
+        with use_as_hydra_config(config := self.copy()):
             return resolve_settings(config, get_fields(RunConfig))[0]
 
     def is_stale(self) -> bool:
@@ -122,7 +122,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
     config, applied, errors = defaults.copy(), {}, [*request.errors, *missing.values()]
     if (timestamps := _timestamps.get()) is not None:
         OmegaConf.get_cache(config)["now"] = timestamps
-    for key in request.displaced:
+    for key in request.keys_to_unset:
         section, _, name = key.rpartition(".")
         if name in config[section].keys():  # noqa: SIM118 - `in` on the node would resolve the value
             config[section][name] = None
@@ -139,7 +139,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
             errors += error.messages
         except (OmegaConfBaseException, ValueError) as error:
             errors.append(explain_syntax(override.text, override.key, error))
-    with current_config(config):
+    with use_as_hydra_config(config):
         errors += fill_runtime(config, request, job_num)
     return Composition(request, defaults, config, applied, list(missing), errors)
 
@@ -232,7 +232,7 @@ def _summarize(error: Exception) -> str:
 
 
 @contextmanager
-def current_config(config: DictConfig) -> Iterator[None]:
+def use_as_hydra_config(config: DictConfig) -> Iterator[None]:
     """Make `HydraConfig.get()` and `${hydra:...}` refer to a config, without the copy that `set_config` makes."""
     singleton: Any = HydraConfig.instance()
     previous, singleton.cfg = singleton.cfg, config
@@ -243,7 +243,7 @@ def current_config(config: DictConfig) -> Iterator[None]:
 
 
 @contextmanager
-def constant_timestamps() -> Iterator[None]:
+def freeze_timestamps() -> Iterator[None]:
     """Give `${now:...}` the same value in all configs composed in this context, as in the jobs of a Hydra sweep."""
     outer = _timestamps.get()
     token = _timestamps.set({} if outer is None else outer)

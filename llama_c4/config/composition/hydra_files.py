@@ -27,9 +27,9 @@ from yaml import YAMLError
 from llama_c4.config.conf_files import LAUNCH, conf_dir, find_choice_file, group_choices, is_choice, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import branches
+from llama_c4.config.fields import get_sections
 from llama_c4.config.overrides.group_choices import explain_sections
-from llama_c4.config.validation.exclusive_keys import list_displaced_keys
+from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 from llama_c4.config.yaml_io import explain_yaml_error, read_text
 
 GLOBAL_GROUPS = ("experiment", "sweep")
@@ -138,7 +138,7 @@ class YamlFolder(ConfigSource):
             if isinstance(entry, dict):  # YAML reads the choice `off` as false
                 entry.update({key: "off" for key, value in entry.items() if value is False})
         # Unset mutually exclusive keys, so that a file can give the budget in a different unit than a file it extends.
-        for key in list_displaced_keys(
+        for key in list_keys_to_unset(
             {key: value for key, value in flatten_keys(tree, prefix).items() if value is not None}
         ):
             set_dotted(tree, key.removeprefix(prefix), None)
@@ -174,7 +174,7 @@ def _parse_yaml(text: str) -> bytes:
 def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:
     """Move values with dotted keys into their sections, in place; return the keys that were set in both forms."""
     duplicates = []
-    for section in (tree, *(tree[name] for name in branches() if isinstance(tree.get(name), dict))):
+    for section in (tree, *(tree[name] for name in get_sections() if isinstance(tree.get(name), dict))):
         for key in [key for key in section if isinstance(key, str) and "." in key]:
             value = section.pop(key)
             duplicates += [key] if get_dotted(section, key) is not None else []

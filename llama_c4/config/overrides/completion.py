@@ -8,7 +8,7 @@ from contextlib import suppress
 from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
 from llama_c4.config.conf_files import group_choices, list_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import branches, leaves, nullable_branches
+from llama_c4.config.fields import get_nullable_sections, get_sections, leaves
 
 
 def complete_override(prefix: str, previous_args: Sequence[str] = ()) -> list[str]:
@@ -31,7 +31,7 @@ def _list_values(key: str, previous_args: Sequence[str]) -> list[str]:
             with suppress(ConfigError):
                 folders += parse_config_dirs(argument)
         return list(list_choices(key, folders))
-    if key in nullable_branches():
+    if key in get_nullable_sections():
         return ["null"]
     return list(dict.fromkeys(choice for leaf in leaves().get(key, ()) for choice in leaf.choices))
 
@@ -40,5 +40,5 @@ def _list_keys(partial: str) -> list[str]:
     if "." in partial:
         return [f"{key}=" for key in leaves()]
     return [f"{group}=" for group in group_choices()] + [
-        f"{section}." for section in sorted(branches()) if "." not in section
+        f"{section}." for section in sorted(get_sections()) if "." not in section
     ]

@@ -6,13 +6,13 @@ import dataclasses
 from typing import Any, cast
 
 from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
-from llama_c4.config.conf_files import SHAPE_FIELDS, group_choices, model_names
+from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.group_choices import find_variant_choice
 from llama_c4.config.schema import PackedConfig, RunConfig, TopologyConfig
-from llama_c4.config.validation.exclusive_keys import list_displaced_keys
+from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 
 _FOLDER_KEYS = "run."
 _LEGACY_WANDB_DEFAULTS = {"logging.wandb.mode": "off", "logging.wandb.project": "llama-c4"}
@@ -34,7 +34,7 @@ def to_overrides(config: RunConfig) -> list[str]:
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
         settings |= {key: defaults[key] for key in _LEGACY_WANDB_DEFAULTS}
     changed = [key for key, value in settings.items() if key not in defaults or not _is_same(defaults[key], value)]
-    unset_implicitly = list_displaced_keys({key: settings[key] for key in changed if settings[key] is not None})
+    unset_implicitly = list_keys_to_unset({key: settings[key] for key in changed if settings[key] is not None})
     override_keys = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in unset_implicitly]
     overrides = [*choices, *(format_override(key, settings[key]) for key in override_keys)]
     composed = flatten_keys(dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))))
@@ -55,7 +55,7 @@ def _infer_choices(config: RunConfig) -> list[str]:
     """Select each group's closest choice: the model by its shape, and the other groups by their variant name."""
     shape = tuple(getattr(config.model, field) for field in SHAPE_FIELDS)
     names = {
-        "model": model_names().get(shape, "llama"),
+        "model": get_model_names().get(shape, "llama"),
         "optim": config.optim.name,
         "lr_schedule": config.lr_schedule.name,
         "data": config.data.name,

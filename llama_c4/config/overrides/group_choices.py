@@ -10,7 +10,7 @@ from typing import Any
 
 from llama_c4.config.composition.search_path import CONFIG_DIR
 from llama_c4.config.conf_files import CONTROL, group_choices, list_choices, sweeps_dir
-from llama_c4.config.fields import branches, get_fields, get_variants
+from llama_c4.config.fields import get_fields, get_sections, get_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
@@ -85,7 +85,7 @@ def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Pa
             yield f"`{key}: {value}` is a choice, not a setting: {fix}"
         elif key == "logger" and value is None:
             yield "`logger: null`: to turn the loggers off, write `defaults: [override /logger: none]`"
-        elif key in branches() and not isinstance(value, dict) and "${" not in str(value):
+        elif key in get_sections() and not isinstance(value, dict) and "${" not in str(value):
             yield f"`{key}: {format_value(value)}`: {key} is a section. Write `{key}.KEY: VALUE`, or remove it."
 
 

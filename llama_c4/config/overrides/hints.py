@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
-from llama_c4.config.fields import branches, is_text_key, leaves, nullable_branches, to_schema_key
+from llama_c4.config.fields import get_nullable_sections, get_sections, is_text_key, leaves, to_schema_key
 from llama_c4.config.formatting import find_confusable_characters, reveal_confusable_characters
 
 # Key of the `preset` node (defaults of a model size or topology) → the setting that interpolates it.
@@ -72,7 +72,7 @@ def explain_unassignable(key: str) -> str | None:
         return f"preset holds the defaults of a model size or topology. Set {' or '.join(settings)} instead."
     if root == CONTROL:
         return f"a control's settings come from its file. Select {CONTROL}=NAME."
-    if key in branches().keys() - nullable_branches():
+    if key in get_sections().keys() - get_nullable_sections():
         return f"{key} is a section. Set its keys: {', '.join(k for k in leaves() if k.startswith(f'{key}.'))}"
     leaf = next((k for k in leaves() if key.startswith(f"{k}.") and k != to_schema_key(key)), None)
     return None if leaf is None else f"{leaf} is a single value, not a section. Use {leaf}=VALUE."

@@ -22,11 +22,11 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
 from llama_c4.config.conf_files import LAUNCH, group_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import branches, coerce_value, is_text_key, is_text_list, leaves, nullable_branches
+from llama_c4.config.fields import coerce_value, get_nullable_sections, get_sections, is_text_key, is_text_list, leaves
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias, translate_python_value
 from llama_c4.config.overrides.hints import explain_spaces, explain_syntax, explain_unassignable
-from llama_c4.config.validation.exclusive_keys import list_displaced_keys
+from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 
 SWEEP_PARAMS = "hydra.sweeper.params"
 _HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
@@ -116,10 +116,10 @@ class Request:
         return [*self.choices.values(), *self.values.values()]
 
     @property
-    def displaced(self) -> list[str]:
+    def keys_to_unset(self) -> list[str]:
         """The keys that become null because a mutually exclusive key is set, such as the budget in another unit."""
         values = {key: o.value.strip() for key, o in self.values.items()}
-        return list_displaced_keys({key: None if value.lower() == "null" else value for key, value in values.items()})
+        return list_keys_to_unset({key: None if value.lower() == "null" else value for key, value in values.items()})
 
 
 def read_overrides(arguments: Iterable[str]) -> Request:
@@ -139,7 +139,7 @@ def read_overrides(arguments: Iterable[str]) -> Request:
             errors += error.messages
     if errors:
         request.errors += explain_spaces(texts) or errors
-    for section in sorted(nullable_branches() & request.values.keys()):
+    for section in sorted(get_nullable_sections() & request.values.keys()):
         nested_overrides = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
         request.errors += [
             f"{text}: conflicts with {request.values[section].text}. Remove one of them." for text in nested_overrides
@@ -150,7 +150,7 @@ def read_overrides(arguments: Iterable[str]) -> Request:
 def _add_override(request: Request, text: str) -> None:
     override = _normalize(text, request.folders)
     key, value = override.key, override.parse().value()
-    if isinstance(value, dict) and (key == "hydra" or key in branches().keys() - nullable_branches()):
+    if isinstance(value, dict) and (key == "hydra" or key in get_sections().keys() - get_nullable_sections()):
         for name, item in value.items():  # Hydra merges a dictionary into its section
             _add_override(request, f"{key}.{name}={to_hydra_value(item)}")
     elif override.is_hydra:
@@ -180,13 +180,13 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     if not any(path.stem == value for group_dir in group_dirs for path in group_dir.glob("*.yaml")):
         key = resolve_alias(key)
     is_built_in = key in group_choices() or bool(_HYDRA_GROUP.fullmatch(key))
-    if (value == "None" and key in {*leaves(), *nullable_branches()} and not is_text_key(key)) or value[:2] == "{'":
+    if (value == "None" and key in {*leaves(), *get_nullable_sections()} and not is_text_key(key)) or value[:2] == "{'":
         value = translate_python_value(value)
     if value[:1] != "{" and (is_built_in or re.search("[/@]", key) or any(map(Path.is_dir, group_dirs))):
         prefix = "~" if prefix == "~" or value == "null" else "" if is_built_in else prefix[:1]
         return Override(text, key, value.removesuffix(".yaml"), prefix, is_group=True)
     if prefix == "~" and (
-        key in leaves() or key in nullable_branches()
+        key in leaves() or key in get_nullable_sections()
     ):  # schema keys cannot be deleted, so set it to null
         return Override(text, key, "null")
     if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":

@@ -18,7 +18,7 @@ TOKENIZER = "data.tokenizer"
 REVISION = "data.tokenizer_revision"
 
 
-def list_displaced_keys(given: Mapping[str, Any]) -> list[str]:
+def list_keys_to_unset(given: Mapping[str, Any]) -> list[str]:
     """List the keys that become null because a mutually exclusive key is set.
 
     A tokenizer that is not on the Hugging Face Hub also unsets `data.tokenizer_revision`.

@@ -196,7 +196,7 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
 def check_measurements(config: RunConfig) -> Iterator[str]:
     """Reject measurements that need a single model or a fixed set, if the run has none."""
     tolerance, topology = config.evaluation.forward_tolerance, config.topology
-    enabled = [f"dynamics.{name}" for name in measured_dynamics(config.dynamics)]
+    enabled = [f"dynamics.{name}" for name in list_measured_dynamics(config.dynamics)]
     if tolerance is not None and isinstance(topology, PackedConfig):
         yield (
             f"evaluation.forward_tolerance={tolerance:g}: compares the forward passes of one model, but packed workers "
@@ -214,7 +214,7 @@ def check_measurements(config: RunConfig) -> Iterator[str]:
         )
 
 
-def measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
+def list_measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
     """List the `dynamics` measurements that are enabled, by a cadence or by `on_event`."""
     cadences = {name: getattr(dynamics, name) for name in get_args(DynamicsName)}
     return [name for name, cadence in cadences.items() if cadence is not None or name in dynamics.on_event]
@@ -348,7 +348,7 @@ def check_data_parallel(config: RunConfig) -> Iterator[str]:
 
 def measures_micro_batches(trainer: TrainerConfig, dynamics: DynamicsConfig) -> bool:
     """Check whether a measurement needs the gradient of every micro-batch of a full-batch update."""
-    return isinstance(trainer, FullBatchConfig) and "noise" in measured_dynamics(dynamics)
+    return isinstance(trainer, FullBatchConfig) and "noise" in list_measured_dynamics(dynamics)
 
 
 def check_matrix_optimizer(config: RunConfig) -> Iterator[str]:

@@ -17,12 +17,12 @@ from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
     Leaf,
-    branches,
     find_leaf,
     get_fields,
+    get_nullable_sections,
+    get_sections,
     get_variants,
     leaves,
-    nullable_branches,
     to_schema_key,
 )
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
@@ -154,7 +154,7 @@ class TreeValidator:
         """Add a message for each schema error, then replace the invalid values by their fallbacks."""
         # In a nullable section, a misspelled key also leaves the correct key missing. Report only the misspelling.
         misspelled = {_parent(key) for key, error in schema_errors.items() if error.kind == UNKNOWN_KEY}
-        misspelled &= nullable_branches()
+        misspelled &= get_nullable_sections()
         for key, (kind, section, name, entry) in schema_errors.items():
             if kind == UNKNOWN_KEY:
                 keys = _list_nested_keys(key, section.pop(name), self.overrides)
@@ -168,7 +168,7 @@ class TreeValidator:
                 leaf = find_leaf(key, get_dotted(self.tree, f"{key.split('.')[0]}.name")) or leaves()[key][0]
                 self.errors.append(self._explain_invalid_value(leaf, section[name], entry))
         for key, (kind, section, name, _) in schema_errors.items():
-            if (parent := _parent(key)) in nullable_branches():  # replace the whole section
+            if (parent := _parent(key)) in get_nullable_sections():  # replace the whole section
                 key, section, name = parent, get_dotted(self.tree, _parent(parent)), parent.rpartition(".")[2]
             elif kind == UNKNOWN_KEY:
                 continue
@@ -176,7 +176,7 @@ class TreeValidator:
             self.invalid_keys.add(key)
 
     def _explain_missing(self, key: str) -> str:
-        if key in nullable_branches():
+        if key in get_nullable_sections():
             return f"{key} has no value. Set {key}=null."
         if key not in leaves():
             return f"{key} is missing. Select it with {key}=CHOICE."
@@ -217,7 +217,7 @@ class TreeValidator:
         details = []
         if entry is not None and len(value) > 1:
             details.append(f"entry {entry + 1} is {format_value(value[entry])}")
-        has_default = default is not None or _parent(leaf.key) not in nullable_branches()
+        has_default = default is not None or _parent(leaf.key) not in get_nullable_sections()
         if raw is not None and has_default:
             details.append(f"{'saved value' if self.is_saved else 'default'}: {format_value(default)}")
         return format_invalid_value(leaf, value, raw=raw, detail="; ".join(details))
@@ -253,7 +253,7 @@ def _fill_missing(tree: Tree, fallback: Tree, prefix: str = "") -> None:
     """Copy the keys that `tree` lacks from `fallback`, recursively."""
     for name, default in fallback.items():
         value = tree.setdefault(name, copy.deepcopy(default))
-        if f"{prefix}{name}" in branches() and isinstance(value, dict) and isinstance(default, dict):
+        if f"{prefix}{name}" in get_sections() and isinstance(value, dict) and isinstance(default, dict):
             _fill_missing(value, default, f"{prefix}{name}.")
 
 
@@ -304,7 +304,7 @@ def _explain_variant(group: str, name: Any, selected: Any, names: list[str], com
 
 
 def _explain_invalid_section(key: str, value: Any) -> str:
-    if key not in nullable_branches():
+    if key not in get_nullable_sections():
         return (
             f"{key}={reveal_confusable_characters(format_value(value))}: expected a section with keys. "
             f"Write {key}.KEY: VALUE."

@@ -25,7 +25,7 @@ BYTES_PER_TOKEN = 2
 MIB = 1 << 20
 
 
-def group_tokens_needed(
+def count_required_group_tokens(
     total_blocks: int, *, shard_tokens: int, group_size: int, context_length: int, stride: int | None = None
 ) -> int:
     """Compute the tokens that loader v2 needs for `total_blocks`: full groups, plus the rest of the last block."""
@@ -36,7 +36,7 @@ def group_tokens_needed(
     return (blocks - 1) * stride + context_length + 1
 
 
-def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
+def count_required_tokens(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
     """Compute the training tokens that a cache needs for the configured loader to deliver `total_blocks`.
 
     A run on a fixed subset (`data.fixed_tokens`) needs only the blocks of that subset. Loader v1 needs exactly
@@ -51,7 +51,7 @@ def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -
     if data.fixed_tokens is not None or data.loader == "v1":
         return (total_blocks - 1) * stride + context_length + 1
     assert data.shuffle_group_size is not None
-    return group_tokens_needed(
+    return count_required_group_tokens(
         total_blocks,
         shard_tokens=data.shard_tokens,
         group_size=data.shuffle_group_size,

@@ -25,11 +25,11 @@ class MarkovPreparation:
         self._settings = build_markov_settings(data, vocab_size=vocab_size)
         self._display = display
 
-    def is_enough(self, cache: TokenCache) -> bool:
+    def is_large_enough(self, cache: TokenCache) -> bool:
         """Check that both splits are complete. Their lengths count as settings, so they are compared separately."""
         return has_enough_tokens(cache.train, None) and has_enough_tokens(cache.validation, None)
 
-    def check_base(self, cache: TokenCache) -> None:
+    def check_existing(self, cache: TokenCache) -> None:
         reject_differences(cache, compare_settings(cache.manifest, self._settings))
         cache.verify()
 

@@ -24,8 +24,8 @@ from llama_c4.data.preparation.partial_cache import TEXT_CACHE_FOLDER, WorkingFo
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.sequence_packing import pack_stream
 from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter, translate_write_errors
-from llama_c4.data.preparation.text import TextPreparation, build_ancestors, resolve_train_target
-from llama_c4.data.preparation.text_split import reaches_target
+from llama_c4.data.preparation.text import TextPreparation, build_ancestors, resolve_train_tokens
+from llama_c4.data.preparation.text_split import has_min_tokens
 from llama_c4.data.provenance import read_provenance
 from llama_c4.data.sources.build import build_row_settings, build_token_file_settings
 from llama_c4.data.token_files import TokenFiles
@@ -57,10 +57,10 @@ class TokenFilesPreparation:
             "validation": None if data.validation_tokens is None else data.validation_tokens + 1,
         }
 
-    def is_enough(self, cache: TokenCache) -> bool:
+    def is_large_enough(self, cache: TokenCache) -> bool:
         return all(has_enough_tokens(split, self._min_tokens[split.name]) for split in (cache.train, cache.validation))
 
-    def check_base(self, cache: TokenCache) -> None:
+    def check_existing(self, cache: TokenCache) -> None:
         settings = build_token_file_settings(self._data, vocab_size=self._vocab_size)
         row_settings = build_row_settings(self._data, context_length=self._context_length)
         source = self._open_source()
@@ -125,15 +125,15 @@ class PackedTextPreparation:
     ) -> None:
         self._data, self._vocab_size, self._display = data, vocab_size, display
         self._row_settings = build_row_settings(data, context_length=context_length)
-        self._min_tokens = resolve_train_target(data, train_tokens_needed)
+        self._min_tokens = resolve_train_tokens(data, train_tokens_needed)
         self._text_preparation = self._build_text_preparation(self._min_tokens)
 
-    def is_enough(self, cache: TokenCache) -> bool:
-        return self._text_preparation.is_enough(cache)
+    def is_large_enough(self, cache: TokenCache) -> bool:
+        return self._text_preparation.is_large_enough(cache)
 
-    def check_base(self, cache: TokenCache) -> None:
+    def check_existing(self, cache: TokenCache) -> None:
         reject_differences(cache, compare_settings(cache.manifest, self._row_settings))
-        self._text_preparation.check_base(cache)
+        self._text_preparation.check_existing(cache)
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         data_settings = {
@@ -155,7 +155,7 @@ class PackedTextPreparation:
                 "produces a different tokenizer. Prepare a new data.cache_dir."
             )
         train = self._pack(working_folder, text_cache)
-        while not reaches_target(train, self._min_tokens):  # packing drops tokens, so tokenize more
+        while not has_min_tokens(train, self._min_tokens):  # packing drops tokens, so tokenize more
             assert self._min_tokens is not None
             growth_factor = self._min_tokens / max(train["tokens"], self._min_tokens // 2)
             text_cache = self._prepare_text_cache(
@@ -181,7 +181,7 @@ class PackedTextPreparation:
         """Tokenize the corpus, without sequence packing, into a cache with at least `train_tokens` training tokens."""
         preparation = self._build_text_preparation(train_tokens)
         text_cache = TokenCache.open(folder) if folder.exists() else None
-        if text_cache is not None and preparation.is_enough(text_cache):
+        if text_cache is not None and preparation.is_large_enough(text_cache):
             return text_cache
         with claim_working_folder(folder) as working_folder:
             try:

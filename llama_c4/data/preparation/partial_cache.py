@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import MANIFEST, TOKENIZER, Shard, TokenCache, manifest_identity, partial_path
+from llama_c4.data.cache import MANIFEST, TOKENIZER, Shard, TokenCache, compute_manifest_identity, get_partial_path
 from llama_c4.data.preparation.shards import FullShards, translate_write_errors
 from llama_c4.data.provenance import PROVENANCE
 from llama_c4.data.split_overlap import Overlap, measure_overlap
@@ -124,7 +124,7 @@ class WorkingFolder:
         A new cache is created by renaming the folder. If an existing cache is extended, the new shards are moved into
         it, and its manifest is replaced last.
         """
-        manifest = {**manifest, "identity": manifest_identity(manifest)}
+        manifest = {**manifest, "identity": compute_manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
         self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL})
         with translate_write_errors(self._cache_path):
@@ -216,7 +216,7 @@ def claim_working_folder(cache_path: Path) -> Generator[WorkingFolder, None, Non
     Raises:
         DataError: Another process holds the lock, or the folder cannot be created.
     """
-    path = partial_path(cache_path)
+    path = get_partial_path(cache_path)
     with translate_write_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     try:

@@ -53,8 +53,8 @@ def prepare(
         data: The data config.
         vocab_size: V, the model's vocabulary size.
         context_length: T. A cache is rejected if it is too small for one block (a sequence of T + 1 tokens).
-        train_tokens_needed: Tokens that the run's loader needs (see `shuffle_order.tokens_needed`). Used for Hub data
-            and token files if `data.train_tokens` is null.
+        train_tokens_needed: Tokens that the run's loader needs (see `shuffle_order.count_required_tokens`). Used for
+            Hub data and token files if `data.train_tokens` is null.
         verify: Only compare and hash the cache, which must exist.
         progress: Show progress on stderr.
     Returns:
@@ -90,9 +90,9 @@ def prepare(
                 data, vocab_size=vocab_size, train_tokens_needed=train_tokens_needed, display=display
             )
         cache = _open_existing(path)
-        if verify or (cache is not None and preparation.is_enough(cache)):
+        if verify or (cache is not None and preparation.is_large_enough(cache)):
             cache = cache or TokenCache.open(path)  # raises the error for a missing cache
-            preparation.check_base(cache)
+            preparation.check_existing(cache)
             skip_saving_paths = verify or (path / SOURCE_PATHS_FILE).exists() or not os.access(path, os.W_OK)
         else:
             cache, skip_saving_paths = _build_cache(path, preparation), False
@@ -119,10 +119,10 @@ def _save_source_locations(path: Path, data: TextConfig | TokenFilesConfig) -> N
 class _Preparation(Protocol):
     """Builds and checks the cache for one kind of source."""
 
-    def is_enough(self, cache: TokenCache) -> bool:
+    def is_large_enough(self, cache: TokenCache) -> bool:
         """Check whether a cache has the requested number of tokens."""
 
-    def check_base(self, cache: TokenCache) -> None:
+    def check_existing(self, cache: TokenCache) -> None:
         """Raise DataError unless a cache has these settings and all its shards are intact."""
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
@@ -142,8 +142,8 @@ def _build_cache(path: Path, preparation: _Preparation) -> TokenCache:
     with claim_working_folder(path) as working_folder:
         base = _open_existing(path)  # another process may have finished it before we got the lock
         if base is not None:
-            preparation.check_base(base)
-            if preparation.is_enough(base):
+            preparation.check_existing(base)
+            if preparation.is_large_enough(base):
                 working_folder.discard()
                 return base
         try:

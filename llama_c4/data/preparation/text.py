@@ -57,18 +57,18 @@ class TextPreparation:
         self._data = data
         self._vocab_size = vocab_size
         self._min_tokens = {
-            "train": resolve_train_target(data, train_tokens_needed),
+            "train": resolve_train_tokens(data, train_tokens_needed),
             "validation": data.validation_tokens,
         }
         self._display = display
         self._legacy = is_legacy(Path(data.cache_dir))
 
-    def is_enough(self, cache: TokenCache) -> bool:
+    def is_large_enough(self, cache: TokenCache) -> bool:
         return has_enough_tokens(cache.train, self._min_tokens["train"]) and has_enough_tokens(
             cache.validation, self._min_tokens["validation"]
         )
 
-    def check_base(self, cache: TokenCache) -> None:
+    def check_existing(self, cache: TokenCache) -> None:
         check_tokenizer_file(cache, self._data)
         source = build_source(self._data, temporary_dir=Path(), legacy=self._legacy)
         settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
@@ -101,7 +101,7 @@ class TextPreparation:
                 name: TextSplitBuilder(
                     name,
                     self._data,
-                    target=self._min_tokens[name],
+                    min_tokens=self._min_tokens[name],
                     working_folder=working_folder,
                     source=source,
                     encoder=encoder,
@@ -260,7 +260,7 @@ def _file_signature(source: DocumentSource) -> dict[str, str]:
     return {"validation_files": hashlib.sha256(repr(files).encode()).hexdigest()}
 
 
-def resolve_train_target(data: TextConfig, train_tokens_needed: int | None) -> int | None:
+def resolve_train_tokens(data: TextConfig, train_tokens_needed: int | None) -> int | None:
     """Return the number of training tokens to prepare; None means the entire corpus."""
     if data.train_tokens is not None or not isinstance(data, C4Config | HubConfig):
         return data.train_tokens

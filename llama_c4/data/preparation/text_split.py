@@ -26,7 +26,7 @@ from llama_c4.data.sources.documents import (
     ShuffleByteLimit,
     shuffle_documents,
 )
-from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_of_forced_cuts
+from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_on_unsafe_cuts
 
 UNKNOWN_CHECK_TOKENS = 1_000_000
 """From this many tokens on, the fraction of unknown tokens is checked after each batch, to fail early."""
@@ -45,13 +45,13 @@ class TextSplitBuilder:
         name: str,
         data: TextConfig,
         *,
-        target: int | None,
+        min_tokens: int | None,
         working_folder: WorkingFolder,
         source: DocumentSource,
         encoder: Encoder,
         display: PreparationDisplay,
     ) -> None:
-        self._name, self._data, self._min_tokens = name, data, target
+        self._name, self._data, self._min_tokens = name, data, min_tokens
         self._working_folder, self._source, self._encoder, self._display = working_folder, source, encoder, display
 
     def build(self, base: TokenCache | None) -> dict[str, Any]:
@@ -63,7 +63,7 @@ class TextSplitBuilder:
         name, working_folder = self._name, self._working_folder
         base_record = base.manifest["splits"][name] if base is not None else None
         for record in (working_folder.get_finished_split(name), base_record):
-            if record is not None and reaches_target(record, self._min_tokens):
+            if record is not None and has_min_tokens(record, self._min_tokens):
                 return record
         base_shards = (
             FullShards()
@@ -98,10 +98,10 @@ class TextSplitBuilder:
         )
         try:
             with closing(self._source.documents(name, read_progress)) as documents:
-                stream = warn_of_forced_cuts(documents, tokenizer, name, read_progress, self._display.warn)
+                stream = warn_on_unsafe_cuts(documents, tokenizer, name, read_progress, self._display.warn)
                 if name == "train":
                     size, seed = self._data.shuffle_documents, self._data.shuffle_seed
-                    stream = shuffle_documents(stream, buffer_size=size, seed=seed, bound=shuffle_limit)
+                    stream = shuffle_documents(stream, buffer_size=size, seed=seed, byte_limit=shuffle_limit)
                 _skip_to_cursor(stream, start.cursor)
                 with closing(self._encoder.encode_in_order(batch_documents(stream))) as batches:
                     complete = self._add_batches(writer, batches, read_progress, start.cursor.offset)
@@ -153,7 +153,7 @@ class CorpusChangedError(Exception):
     """The source no longer yields the documents that the full shards were built from."""
 
 
-def reaches_target(record: dict[str, Any], min_tokens: int | None) -> bool:
+def has_min_tokens(record: dict[str, Any], min_tokens: int | None) -> bool:
     """Check whether a split's manifest record has `min_tokens` tokens or its source is exhausted."""
     return record["complete"] or (min_tokens is not None and record["tokens"] >= min_tokens)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
-from llama_c4.data.sources.split_names import FileSelection, relative_names, select_by_name
+from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents, translate_read_errors
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
@@ -67,7 +67,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
         else _list_hub_files(validation_folder, "validation")
     )
     matches, train = train, [path for path in train if path.resolve() not in {v.resolve() for v in validation}]
-    selection = FileSelection(train) if legacy else select_by_name(relative_names(train), explicit=True)
+    selection = FileSelection(train) if legacy else select_by_name(compute_relative_names(train), explicit=True)
     selection.replace_validation(validation)
     train = selection.train
     if folder.is_dir():

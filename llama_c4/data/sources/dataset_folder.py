@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.split_names import File, FileSelection, infer_split, relative_names
+from llama_c4.data.sources.split_names import File, FileSelection, compute_relative_names, infer_split
 from llama_c4.data.sources.text_files import has_row_suffix, translate_read_errors
 
 _METADATA_FILE = re.compile(
@@ -92,7 +92,7 @@ def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = Tru
             files.extend(remaining.pop(name))
     used = {*selection.train, *selection.validation}
     selection.skipped = {file: f"{name} split" for name in remaining for file in remaining[name] if file not in used}
-    names = relative_names([file for name in splits for file in splits[name]])
+    names = compute_relative_names([file for name in splits for file in splits[name]])
     inferred_splits = {file: infer_split(names[file]) for file in selection.train}
     held_out = {file: split for file, split in inferred_splits.items() if split in ("validation", "test")}
     if by_name and held_out and len(set(inferred_splits.values())) > 1:

@@ -188,7 +188,7 @@ class ShuffleByteLimit:
 
 
 def shuffle_documents(
-    documents: Iterator[Document], *, buffer_size: int, seed: int, bound: ShuffleByteLimit | None = None
+    documents: Iterator[Document], *, buffer_size: int, seed: int, byte_limit: ShuffleByteLimit | None = None
 ) -> Iterator[Document]:
     """Shuffle a stream with a buffer of `buffer_size` documents; 0 keeps the order.
 
@@ -202,7 +202,7 @@ def shuffle_documents(
         yield from documents
         return
     rng = np.random.default_rng(np.random.SeedSequence([seed, 2]))
-    bound = bound or ShuffleByteLimit()
+    byte_limit = byte_limit or ShuffleByteLimit()
     buffer: list[bytes] = []
     indices: list[int] = []
     snapshot = ReadSnapshot()
@@ -218,7 +218,7 @@ def shuffle_documents(
             yield Document(buffer[index], snapshot)
             buffered_bytes, num_yielded = buffered_bytes - len(buffer[index]), num_yielded + 1
             buffer[index] = text
-        while len(buffer) > 1 and bound.is_exceeded(buffered_bytes, num_yielded):
+        while len(buffer) > 1 and byte_limit.is_exceeded(buffered_bytes, num_yielded):
             index = int(rng.integers(len(buffer)))
             yield Document(buffer[index], snapshot)
             buffered_bytes, num_yielded = buffered_bytes - len(buffer[index]), num_yielded + 1

@@ -16,7 +16,7 @@ from llama_c4.config.schema import HubConfig
 from llama_c4.data.sources.dataset_folder import find_metadata_files, read_saved_splits, select_declared
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents, select_split_documents
 from llama_c4.data.sources.hub_streaming import stream_rows
-from llama_c4.data.sources.split_names import FileSelection, relative_names
+from llama_c4.data.sources.split_names import FileSelection, compute_relative_names
 from llama_c4.data.sources.text_files import find_files, translate_read_errors
 
 _MIN_HASHED_BYTES = 1 << 30
@@ -69,7 +69,7 @@ class HubCorpus:
         selection = self._select(splits)
         if self.folder is not None:
             files = find_files(str(self.folder))
-            selection.skip_others(map(str, find_metadata_files(relative_names(files))), "side file")
+            selection.skip_others(map(str, find_metadata_files(compute_relative_names(files))), "side file")
             selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
         return selection
 
@@ -91,7 +91,7 @@ class HubCorpus:
                 terabytes, so files far beyond the part that was read are not hashed.
         """
         if self.folder is None:
-            return [{"name": name} for name in relative_names(self.selection.files(split)).values()]
+            return [{"name": name} for name in compute_relative_names(self.selection.files(split)).values()]
         records, offset = list[dict[str, Any]](), 0
         for file in self.local_files(split):
             digest = None

@@ -15,9 +15,9 @@ from llama_c4.data.sources.dataset_folder import (
     select_declared,
 )
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, select_split_documents
-from llama_c4.data.sources.split_names import FileSelection, relative_names, select_by_name
+from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents
-from llama_c4.data.sources.utf8 import character_start
+from llama_c4.data.sources.utf8 import find_character_start
 
 
 class FilesCorpus:
@@ -49,7 +49,7 @@ class FilesCorpus:
             yield from select_split_documents(documents, split, read_progress, holdout_every=self._data.holdout_every)
         else:
             for text, snapshot in documents:
-                end = character_start(text, int(len(text) * (1 - self._data.holdout_fraction)))
+                end = find_character_start(text, int(len(text) * (1 - self._data.holdout_fraction)))
                 yield Document(text[:end] if split == "train" else text[end:], snapshot)
 
     @cached_property
@@ -91,7 +91,9 @@ class FilesCorpus:
         files, folder = find_files(location), Path(location).expanduser()
         if not files:
             raise DataError(f"{key}={location}: no files found. Expected a non-empty folder, a file or a glob.")
-        names = {path: name for path, name in relative_names(files).items() if path.resolve() not in (held_out or ())}
+        names = {
+            path: name for path, name in compute_relative_names(files).items() if path.resolve() not in (held_out or ())
+        }
         may_be_dataset_folder = self._by_name and folder.is_dir()
         declared = (read_saved_splits(folder) or read_card_splits(folder)) if may_be_dataset_folder else None
         metadata_files = dict.fromkeys(find_metadata_files(names) if may_be_dataset_folder else [], "side file")
@@ -114,4 +116,4 @@ class FilesCorpus:
         return selection
 
     def _list_named_files(self, split: str) -> list[tuple[str, Path]]:
-        return [(name, path) for path, name in relative_names(self.selection.files(split)).items()]
+        return [(name, path) for path, name in compute_relative_names(self.selection.files(split)).items()]

@@ -46,7 +46,7 @@ class FileSelection(Generic[File]):
 
     def skipped_names(self) -> dict[str, str]:
         """Map the relative name of each skipped file to the reason."""
-        names = relative_names([*self.train, *self.skipped])
+        names = compute_relative_names([*self.train, *self.skipped])
         return {names[file]: reason for file, reason in self.skipped.items()}
 
 
@@ -67,7 +67,7 @@ def infer_split(name: str) -> str | None:
     return exact or partial
 
 
-def relative_names(files: Sequence[File]) -> dict[File, str]:
+def compute_relative_names(files: Sequence[File]) -> dict[File, str]:
     """Map each path or URL to its name relative to the deepest folder that contains all of them."""
     parts = [PurePath(file).parts for file in files]
     depth = len(os.path.commonprefix([path[:-1] for path in parts]))  # noqa: RUF071 - compares tuples of components

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 CHUNK_BYTES = 1 << 16
 
 
-def character_start(text: bytes, offset: int) -> int:
+def find_character_start(text: bytes, offset: int) -> int:
     """Return the first character boundary at or after a byte offset."""
     last = min(offset + 3, len(text))
     while offset < last and text[offset] & 0xC0 == 0x80:
@@ -23,7 +23,7 @@ def decode_chunks(text: bytes) -> Iterator[str]:
     """Decode a text chunk by chunk. A UnicodeDecodeError has offsets into the whole text."""
     start = 0
     while start < len(text):
-        end = character_start(text, start + CHUNK_BYTES)
+        end = find_character_start(text, start + CHUNK_BYTES)
         try:
             yield text[start:end].decode()
         except UnicodeDecodeError as error:

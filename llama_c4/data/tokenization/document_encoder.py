@@ -130,7 +130,7 @@ class DocumentEncoder:
         word_encoder = self._word_encoder
         if word_encoder is None:
             return self._encode_in_pieces(texts)
-        uncovered = {index: text for index, text in enumerate(texts) if not word_encoder.covers([text])}
+        uncovered = {index: text for index, text in enumerate(texts) if not word_encoder.can_encode([text])}
         if not uncovered:
             return word_encoder.encode(texts)
         ids = word_encoder.encode(["" if index in uncovered else text for index, text in enumerate(texts)])
@@ -144,7 +144,7 @@ class DocumentEncoder:
 
     def _cut_document(self, text: bytes) -> tuple[Iterator[str], Callable[[list[str]], list[bytes]]]:
         """Return the pieces of a long document, decoded lazily, and the function that encodes them."""
-        if self._word_encoder is not None and self._word_encoder.covers(decode_chunks(text)):
+        if self._word_encoder is not None and self._word_encoder.can_encode(decode_chunks(text)):
             return self._word_encoder.pieces(decode_chunks(text)), self._word_encoder.encode_pieces
         return cut(decode_chunks(text), self._settings.boundary, PIECE_LENGTH), self._encode_with_library
 

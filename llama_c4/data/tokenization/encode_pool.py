@@ -217,7 +217,7 @@ def batch_documents(documents: Iterator[Document]) -> Iterator[list[Document]]:
         yield batch
 
 
-def warn_of_forced_cuts(
+def warn_on_unsafe_cuts(
     documents: Iterator[Document],
     tokenizer: Tokenizer,
     split: str,

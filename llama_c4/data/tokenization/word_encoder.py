@@ -53,8 +53,8 @@ class WordRule:
         always_prefixed: Whether the prefix is added even if the text already starts with it.
         space: The replacement for a space in normalized text.
         space_class: The whitespace of normalized text, as the content of a regex character class.
-        added: Substrings that indicate a non-special added token in normalized text.
-        composed: Whether the tokenizer first applies Unicode NFC normalization.
+        added_token_substrings: Substrings that indicate a non-special added token in normalized text.
+        applies_nfc: Whether the tokenizer first applies Unicode NFC normalization.
     """
 
     normalizes: bool
@@ -63,8 +63,8 @@ class WordRule:
     always_prefixed: bool
     space: str
     space_class: str
-    added: tuple[str, ...] = ()
-    composed: bool = False
+    added_token_substrings: tuple[str, ...] = ()
+    applies_nfc: bool = False
 
     def adapt_for_words(self, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Adapt a tokenizer.json for encoding pre-split words."""
@@ -91,23 +91,23 @@ class WordEncoder:
         self._boundary = re.compile(f"[^{rule.space_class}](?=[{rule.space_class}])")
         self._cache = _WordCache()
 
-    def covers(self, chunks: Iterable[str]) -> bool:
+    def can_encode(self, chunks: Iterable[str]) -> bool:
         """Check whether a text, given in consecutive chunks, can be encoded word by word."""
         rule = self._rule
-        if not rule.added and not rule.composed:
+        if not rule.added_token_substrings and not rule.applies_nfc:
             return True
-        overlap, tail = max(map(len, rule.added), default=1), ""
+        overlap, tail = max(map(len, rule.added_token_substrings), default=1), ""
         for piece in self.pieces(chunks):
             window = tail + piece  # an added token may span two pieces
-            if any(token in window for token in rule.added):
+            if any(token in window for token in rule.added_token_substrings):
                 return False
-            if rule.composed and not piece.isascii() and self._compose(piece) != piece:
+            if rule.applies_nfc and not piece.isascii() and self._compose(piece) != piece:
                 return False
             tail = window[-overlap:]
         return True
 
     def encode(self, texts: Sequence[str]) -> list[bytes]:
-        """Encode texts that pass `covers`, as uint16 bytes in native byte order. An empty text has no ids."""
+        """Encode texts that pass `can_encode`, as uint16 bytes in native byte order. An empty text has no ids."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
             return self.encode_pieces([self._normalize(text) for text in texts])
         return [b"".join(ids for piece in self.pieces([text]) for ids in self.encode_pieces([piece])) for text in texts]
@@ -181,7 +181,7 @@ def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
             always_prefixed=settings.get("normalizer") is not None,
             space=_METASPACE,
             space_class=_METASPACE,
-            added=_select_minimal_tokens(token.replace(" ", _METASPACE) for token in added),
+            added_token_substrings=_select_minimal_tokens(token.replace(" ", _METASPACE) for token in added),
         )
     if _is_byte_level(settings):
         composed = settings.get("normalizer") is not None
@@ -192,8 +192,10 @@ def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
             always_prefixed=False,
             space=" ",
             space_class=WHITESPACE,
-            added=_select_minimal_tokens(unicodedata.normalize("NFC", token) if composed else token for token in added),
-            composed=composed,
+            added_token_substrings=_select_minimal_tokens(
+                unicodedata.normalize("NFC", token) if composed else token for token in added
+            ),
+            applies_nfc=composed,
         )
     return None
 

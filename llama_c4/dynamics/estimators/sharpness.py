@@ -1,8 +1,8 @@
 """Sharpness relative to the optimizer's stability threshold, so that 1 is the edge of stability.
 
-With S from `optim.stability_threshold.stability_scale`, λ_max(S H S) is the largest eigenvalue of the preconditioned
-Hessian divided by the threshold above which the optimizer is unstable on a quadratic. S accounts for the learning rate,
-momentum and preconditioner of each element.
+With S from `optim.stability_threshold.compute_stability_scale`, λ_max(S H S) is the largest eigenvalue of the
+preconditioned Hessian divided by the threshold above which the optimizer is unstable on a quadratic. S accounts for the
+learning rate, momentum and preconditioner of each element.
 """
 
 from __future__ import annotations

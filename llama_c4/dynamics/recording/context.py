@@ -67,7 +67,7 @@ class UpdateContext:
         optimizer: Holds the optimizer state that produced the step.
         noise: Moving average of the gradient noise scale, which the noise statistic updates.
         context_length: Targets (predicted tokens) per sequence.
-        before_product: Hook to call before every Hessian-vector product (HVP) of an iterative estimator. It reports
+        before_hvp: Hook to call before every Hessian-vector product (HVP) of an iterative estimator. It reports
             progress and raises `Stopped` if a stop was requested.
         hessian: HVP operator class.
         partial_result: Saved progress of an interrupted iterative estimator.
@@ -82,7 +82,7 @@ class UpdateContext:
     optimizer: torch.optim.Optimizer
     noise: NoiseAverage
     context_length: int
-    before_product: Callable[[], None]
+    before_hvp: Callable[[], None]
     hessian: type[Hessian] = DoubleBackward
     partial_result: PartialResult = field(default_factory=PartialResult)
 
@@ -97,7 +97,7 @@ class UpdateContext:
         return self.snapshot.weights
 
     @property
-    def change(self) -> Tensor:
+    def weight_delta(self) -> Tensor:
         """Weight update u = θ_after - θ_before, [D]."""
         assert self.snapshot.change is not None
         return self.snapshot.change
@@ -106,7 +106,7 @@ class UpdateContext:
 Statistic = Callable[[UpdateContext], StatisticResult]
 
 
-def build_blocks(layout: FlatLayout) -> Partition:
+def build_parameter_blocks(layout: FlatLayout) -> Partition:
     """Build the parameter blocks that statistics are reported for: the whole model and each layer."""
     return {WHOLE_MODEL: tuple(layout.slices), **by_layer(layout)}
 

@@ -21,11 +21,17 @@ from llama_c4.dynamics.estimators.line_probe import Line, LineFit, probe_blocks,
 from llama_c4.dynamics.estimators.secant import Secant
 from llama_c4.dynamics.estimators.singular_values import singular_values, summarize
 from llama_c4.dynamics.flat_params import by_kind, by_layer, dot, norm
-from llama_c4.dynamics.recording.context import WHOLE_MODEL, StatisticResult, UpdateContext, build_blocks, format_key
+from llama_c4.dynamics.recording.context import (
+    WHOLE_MODEL,
+    StatisticResult,
+    UpdateContext,
+    build_parameter_blocks,
+    format_key,
+)
 from llama_c4.dynamics.recording.micro_batches import MicroBatchRows, MicroBatchStats
 from llama_c4.dynamics.recording.second_order import measure_block_curvature
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
-from llama_c4.optim.weight_decay import decay_rates
+from llama_c4.optim.weight_decay import compute_decay_rates
 
 # --- norms, cosines, ratios -------------------------------------------------------------------------------------------
 
@@ -36,14 +42,14 @@ def measure_norms(context: UpdateContext) -> StatisticResult:
     If the previous update is available, also measure cosine similarities to it and, in full-batch runs, the secant.
     """
     layout, snapshot, previous = context.layout, context.snapshot, context.previous
-    vectors = {"grad": snapshot.gradient, "update": context.change, "weight": context.weights}
+    vectors = {"grad": snapshot.gradient, "update": context.weight_delta, "weight": context.weights}
     squared_norms = {name: tensor_dots(layout, v, v) for name, v in vectors.items()}
-    gradient_update_dots = tensor_dots(layout, snapshot.gradient, context.change)
+    gradient_update_dots = tensor_dots(layout, snapshot.gradient, context.weight_delta)
     scalars: dict[str, float] = {}
     for name, dots in squared_norms.items():
-        for block, total in sum_by_block(dots, build_blocks(layout)).items():
+        for block, total in sum_by_block(dots, build_parameter_blocks(layout)).items():
             scalars[format_key(f"norm/{name}", block)] = math.sqrt(total)
-    for block, names in build_blocks(layout).items():
+    for block, names in build_parameter_blocks(layout).items():
         gg, uu, ww, gu = (math.fsum(d[n] for n in names) for d in (*squared_norms.values(), gradient_update_dots))
         scalars[format_key("ratio/update_over_weight", block)] = ratio(uu, ww)
         scalars[format_key("cos/update_descent", block)] = cosine(-gu, gg, uu)
@@ -56,10 +62,10 @@ def measure_norms(context: UpdateContext) -> StatisticResult:
 
 def _measure_without_decay(context: UpdateContext) -> dict[str, float]:
     """Measure the update's norm and its cosine with the descent direction, excluding weight decay."""
-    rates = decay_rates(context.optimizer, context.objective.parameters)
+    rates = compute_decay_rates(context.optimizer, context.objective.parameters)
     if rates is None:
         return {}
-    step_without_decay = context.change.clone()
+    step_without_decay = context.weight_delta.clone()
     views = zip(context.layout.views(step_without_decay), context.layout.views(context.weights), rates, strict=True)
     for step_view, weight, rate in views:
         step_view.add_(weight, alpha=rate)
@@ -79,14 +85,14 @@ def _compare_with_previous(
     layout, scalars = context.layout, dict[str, float]()
     pairs = {
         "cos/grad_prevgrad": (context.snapshot.gradient, previous.gradient, squared_norms["grad"]),
-        "cos/update_prevupdate": (context.change, previous.change, squared_norms["update"]),
+        "cos/update_prevupdate": (context.weight_delta, previous.change, squared_norms["update"]),
     }
     for key, (vector, previous_vector, current_squares) in pairs.items():
         cross_dots, previous_squares = (
             tensor_dots(layout, vector, previous_vector),
             tensor_dots(layout, previous_vector, previous_vector),
         )
-        for block, names in build_blocks(layout).items():
+        for block, names in build_parameter_blocks(layout).items():
             scalars[format_key(key, block)] = cosine(
                 *(math.fsum(d[n] for n in names) for d in (cross_dots, current_squares, previous_squares))
             )
@@ -135,7 +141,7 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
     layout, scalars = context.layout, dict[str, float]()
     columns = {name: column for column, name in enumerate(layout.slices)}
     mean_squares = tensor_dots(layout, gradient, gradient)
-    for block, names in build_blocks(layout).items():
+    for block, names in build_parameter_blocks(layout).items():
         squared_norms = micro_batches.squared_norms[:, [columns[name] for name in names]].sum(axis=1)
         squared_mean = math.fsum(mean_squares[name] for name in names)
         scale = noise_scale(squared_norms, micro_batches.num_targets, squared_mean)
@@ -203,7 +209,7 @@ def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStat
 
 def measure_line(context: UpdateContext) -> StatisticResult:
     """Measure the loss at seven points along the update, and fit a cubic and a quartic."""
-    return summarize_line(probe_line(context.objective, context.change, context.model.token_losses))
+    return summarize_line(probe_line(context.objective, context.weight_delta, context.model.token_losses))
 
 
 def summarize_line(probe: Line, block: str = WHOLE_MODEL) -> StatisticResult:
@@ -245,7 +251,9 @@ def _fit_with_error(
 
 def measure_blocks(context: UpdateContext) -> StatisticResult:
     """Measure the loss change and curvature from each layer's update separately, and the interaction between layers."""
-    changes = probe_blocks(context.objective, context.change, context.model.token_losses, by_layer(context.layout))
+    changes = probe_blocks(
+        context.objective, context.weight_delta, context.model.token_losses, by_layer(context.layout)
+    )
     scalars = {"line/interaction": changes.interaction, "line/interaction_error": changes.errors["interaction"]}
     for block, change in changes.blocks.items():
         scalars |= {f"line/change/{block}": change, f"line/change/{block}_error": changes.errors[block]}
@@ -261,7 +269,7 @@ def measure_singular_values(context: UpdateContext) -> StatisticResult:
     Scalars are averaged over the matrices with the same role across layers, or over the matrices in a bank (a parameter
     that stacks several matrices).
     """
-    vectors = {"weight": context.weights, "grad": context.snapshot.gradient, "update": context.change}
+    vectors = {"weight": context.weights, "grad": context.snapshot.gradient, "update": context.weight_delta}
     scalars: dict[str, float] = {}
     arrays: dict[str, np.ndarray] = {}
     for vector_name, vector in vectors.items():

@@ -146,9 +146,11 @@ class DynamicsRecorder:
 
         Cosine similarities and secants compare a measured update with its predecessor.
         """
-        return bool(self._list_candidates(update.number) or self._list_candidates(update.number + 1))
+        return bool(
+            self._list_possible_measurements(update.number) or self._list_possible_measurements(update.number + 1)
+        )
 
-    def _list_candidates(self, number: int) -> list[str]:
+    def _list_possible_measurements(self, number: int) -> list[str]:
         """List the settings that are scheduled for this update or that an event could trigger."""
         events = self._config.on_event
         return [
@@ -161,7 +163,7 @@ class DynamicsRecorder:
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         """Record a micro-batch gradient's norms and its alignment with the previous update's gradient."""
-        if "noise" not in self._list_candidates(update.number):
+        if "noise" not in self._list_possible_measurements(update.number):
             return
         with self._timed_overhead("noise"):
             previous, number = self._snapshot, update.number
@@ -190,7 +192,7 @@ class DynamicsRecorder:
 
     def due(self, update: Update) -> bool:
         """Check whether the update may need measuring. Events are only detected later, in `measure`."""
-        return bool(self._list_candidates(update.number))
+        return bool(self._list_possible_measurements(update.number))
 
     def measure(self, engine: object, progress: Progress) -> None:
         """Measure the last update, then write its files and finally its row.
@@ -282,7 +284,7 @@ class DynamicsRecorder:
         if self._run.stop_requested():
             raise Stopped
 
-    def _before_product(self) -> None:
+    def _before_hvp(self) -> None:
         self._raise_if_stopped()
         self._progress.step()
 
@@ -297,7 +299,7 @@ class DynamicsRecorder:
             optimizer=self._run.optimizer,
             noise=self._noise,
             context_length=self._model.config.context_length,
-            before_product=self._before_product,
+            before_hvp=self._before_hvp,
             hessian=HESSIANS[self._config.hessian],
             partial_result=self._partial_result,
         )

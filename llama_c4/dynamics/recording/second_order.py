@@ -25,7 +25,7 @@ from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
 from llama_c4.dynamics.recording.partial_result import SearchState
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
-from llama_c4.optim.stability_threshold import preconditioner, stability_scale
+from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
 
 Scalars = dict[str, float]
 MAX_PRODUCTS = 40
@@ -43,7 +43,7 @@ KERNEL_WIDTH = 0.3
 
 def measure_curvature(context: UpdateContext) -> StatisticResult:
     """Measure the curvature along the update and the gradient, the stability ratio and the predicted loss change."""
-    step, gradient, lr = context.change, context.snapshot.gradient, context.snapshot.lr
+    step, gradient, lr = context.weight_delta, context.snapshot.gradient, context.snapshot.lr
     squared_norms = {"update": norm(step) ** 2, "grad": norm(gradient) ** 2}
 
     def compute_forms(objective: Objective) -> Scalars:
@@ -70,10 +70,10 @@ def measure_curvature(context: UpdateContext) -> StatisticResult:
 def measure_block_curvature(context: UpdateContext) -> Scalars:
     """Measure u_B'H u_B for each layer's update u_B, and the fraction of u'Hu that comes from cross-layer terms."""
     layout = context.layout
-    layer_updates = {block: layout.masked(context.change, names) for block, names in by_layer(layout).items()}
+    layer_updates = {block: layout.masked(context.weight_delta, names) for block, names in by_layer(layout).items()}
 
     def compute_forms(objective: Objective) -> Scalars:
-        values = context.hessian(objective).quadratic_forms([context.change, *layer_updates.values()])
+        values = context.hessian(objective).quadratic_forms([context.weight_delta, *layer_updates.values()])
         return dict(zip(("", *layer_updates), values, strict=True))
 
     def derive_scalars(values: Mapping[str, float]) -> Scalars:
@@ -123,7 +123,7 @@ def measure_sharpness(context: UpdateContext) -> StatisticResult:
 
 def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars, Scalars]:
     """Run all sharpness searches, and return their estimates and their convergence diagnostics separately."""
-    hessian = HookedOperator(context.hessian(objective), context.before_product)
+    hessian = HookedOperator(context.hessian(objective), context.before_hvp)
     scalars, diagnostics = Scalars(), {HVP_COUNT_KEY: 0.0}
     for search in (_extremes, _relative, _preconditioned, _norm):
         # The function and class names are checkpoint keys: do not rename them.
@@ -152,11 +152,11 @@ def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, sta
 def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
     """Measure the sharpness relative to the stability threshold. Returns {} if the threshold is unknown."""
     try:
-        scale = stability_scale(context.optimizer, objective.parameters)
+        scale = compute_stability_scale(context.optimizer, objective.parameters)
     except ValueError:
         return {}
     extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
-    shared_factor = preconditioner(context.optimizer, objective.parameters)
+    shared_factor = compute_preconditioner_factor(context.optimizer, objective.parameters)
     return {
         "sharpness/relative": extremes.top[0].value,
         **(
@@ -175,7 +175,7 @@ def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVe
 
     Otherwise `_relative` derives it from the relative sharpness, and this returns {}.
     """
-    scale = preconditioner(context.optimizer, objective.parameters)
+    scale = compute_preconditioner_factor(context.optimizer, objective.parameters)
     if not isinstance(scale, Tensor):
         return {}
     extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
@@ -203,7 +203,7 @@ def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: 
 def measure_spectrum(context: UpdateContext) -> StatisticResult:
     """Estimate the Hessian's trace and spectral density by stochastic Lanczos quadrature."""
     objective = context.objective
-    hessian = HookedOperator(context.hessian(objective), context.before_product)
+    hessian = HookedOperator(context.hessian(objective), context.before_hvp)
     state = context.partial_result.get_search_state(
         f"spectrum {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
     )

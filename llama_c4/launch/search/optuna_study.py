@@ -43,7 +43,7 @@ def seed_sampler(sweeper: DictConfig, offset: int = 0) -> None:
 def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
     """List the fixed settings that changed since the study began, ignoring keys added to the search space."""
     try:
-        config = space.plan(reference["point"], reference["number"]).config
+        config = space.plan_job(reference["point"], reference["number"]).config
     except ConfigError as error:
         return error.messages
     added_keys = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}

@@ -188,7 +188,7 @@ class Search:
         for number, (overrides, loss) in completed.items():
             self._trials.append(trial := _Trial(number, overrides, loss=loss))
             with suppress(ConfigError):  # an invalid trial has no run folder
-                trial.job = self._plan(trial)
+                trial.job = self._plan_job(trial)
 
     def launch_trials(self, batch: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
         """Train the trials (given by their overrides) that have no result yet, and return one result per trial."""
@@ -197,18 +197,18 @@ class Search:
         ]
         for trial in trials:
             try:
-                trial.job = self._plan(trial)
+                trial.job = self._plan_job(trial)
             except ConfigError as error:
                 logger.error(f"trial {trial.number} is invalid and counts as loss inf: {error}")
         sampler_state = random.getstate()  # training in this process reseeds the global generator
         failures = self._train([trial.job for trial in trials if trial.job and trial.job.hydra_job_num == trial.number])
         random.setstate(sampler_state)
         self._trials += trials
-        return [self._collect(trial, failures) for trial in trials]
+        return [self._collect_result(trial, failures) for trial in trials]
 
-    def _plan(self, trial: _Trial) -> Job:
+    def _plan_job(self, trial: _Trial) -> Job:
         """Plan a trial's job, with a separate run folder. A trial that repeats an earlier config reuses that job."""
-        job = self._space.plan(trial.overrides, trial.number)
+        job = self._space.plan_job(trial.overrides, trial.number)
         identity, config = recipe_identity(job.config), cast("Any", job.config)
         if identity not in self._jobs:
             if config.run.name is not None and (self._has_fixed_name or self._is_taken(run_folder(config), identity)):
@@ -242,7 +242,7 @@ class Search:
             raise SystemExit(0)
         return failures
 
-    def _collect(self, trial: _Trial, failures: Sequence[str]) -> JobReturn:
+    def _collect_result(self, trial: _Trial, failures: Sequence[str]) -> JobReturn:
         job, name = trial.job, f"trial {trial.number} ({' '.join(trial.overrides)})"
         result = JobReturn(overrides=list(trial.overrides), status=JobStatus.COMPLETED)
         result.return_value = trial.loss = math.inf if job is None else read_loss(job.config)

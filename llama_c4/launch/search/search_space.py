@@ -54,7 +54,7 @@ class SearchSpace:
         """The overrides to pass to `Sweeper.sweep`."""
         return [f"{key}={dimension.distribution}" for key, dimension in self.dimensions.items()]
 
-    def plan(self, overrides: Sequence[str], number: int) -> Job:
+    def plan_job(self, overrides: Sequence[str], number: int) -> Job:
         """Plan the job of trial `number` from its sampled overrides. Raises ConfigError if they are invalid."""
         prefixes = {key: dimension.prefix for key, dimension in self.dimensions.items()}
         sampled = [prefixes.get(override.partition("=")[0], "") + override for override in overrides]
@@ -131,7 +131,7 @@ def plan_examples(space: SearchSpace) -> list[Job]:
             overrides = tuple(f"{key}={value}" for key, value in values.items())
             if overrides not in outcomes:
                 try:
-                    outcomes[overrides] = space.plan(overrides, len(outcomes))
+                    outcomes[overrides] = space.plan_job(overrides, len(outcomes))
                 except ConfigError as error:
                     outcomes[overrides] = error
             if isinstance(outcome := outcomes[overrides], Job):

@@ -8,7 +8,7 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, current_config
+from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.search_path import is_config_dir_arg, split_config_dirs
 from llama_c4.config.conf_files import LAUNCH, group_choices
@@ -141,7 +141,7 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
         raise ConfigError(*errors)
     warn_about_directories(config, "results are written to the run folders")
     try:
-        with current_config(config):
+        with use_as_hydra_config(config):
             variables = dict(config.hydra.job.env_set)
     except OmegaConfBaseException as error:
         raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Correct the launcher file.") from error

@@ -17,7 +17,7 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import LAUNCH, WIDEN, conf_dir
@@ -26,7 +26,7 @@ from llama_c4.config.formatting import format_value, reveal_confusable_character
 from llama_c4.config.overrides.parser import quote_text, read_overrides
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.clusters import CLUSTERS
-from llama_c4.launch.settings.resources import CUSTOM, Layer, build_resources, merge_layers, read_layer
+from llama_c4.launch.settings.resources import ADDITIONAL_PARAMETERS, Layer, build_resources, merge_layers, read_layer
 from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig
 
 GROUP = "hydra/launcher"
@@ -55,7 +55,7 @@ class LauncherSettings(NamedTuple):
 
     name: str | None
     files: Layer
-    typed: Layer
+    command_line: Layer
 
 
 def select_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) -> SelectedLauncher:
@@ -85,7 +85,7 @@ def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) 
         if other.name != first.name:
             choices = " or ".join(sorted(f"{GROUP}={launcher.name or 'PLUGIN'}" for launcher in (first, other)))
             raise ConfigError(f"The jobs' config files select different launchers. Add {choices}.")
-        layers = [merge_layers(launcher.files, launcher.typed) for launcher in (first, other)]
+        layers = [merge_layers(launcher.files, launcher.command_line) for launcher in (first, other)]
         for field in sorted({*layers[0], *layers[1]}.difference(_PER_JOB_FIELDS)):
             values = [layer[field].value if field in layer else None for layer in layers]
             if values[0] != values[1]:
@@ -232,8 +232,10 @@ def _merge_nested(base: Any, update: Any) -> Any:
 def _select_nested(resolved: Mapping[str, Any], command_line: Mapping[str, Any]) -> dict[str, Any]:
     """Return the resolved values of the command-line settings, without the sbatch options that came from files."""
     selected = {key: resolved[key] for key in command_line}
-    if isinstance(command_line.get(CUSTOM), dict):
-        selected[CUSTOM] = {option: resolved[CUSTOM][option] for option in command_line[CUSTOM]}
+    if isinstance(command_line.get(ADDITIONAL_PARAMETERS), dict):
+        selected[ADDITIONAL_PARAMETERS] = {
+            option: resolved[ADDITIONAL_PARAMETERS][option] for option in command_line[ADDITIONAL_PARAMETERS]
+        }
     return selected
 
 
@@ -246,7 +248,7 @@ def _resolve(config: DictConfig, key: str, settings: Any) -> dict[str, Any]:
     try:
         OmegaConf.update(config, key, settings, merge=False, force_add=True)
         node = OmegaConf.select(config, key)
-        with current_config(config):
+        with use_as_hydra_config(config):
             resolved = cast("dict[str, Any]", OmegaConf.to_container(node, resolve=True, throw_on_missing=True))
     except OmegaConfBaseException as error:
         hint = "Set it on the command line; write a shell variable as $NAME"

@@ -31,9 +31,9 @@ ALIASES = {
     "signal_delay_s": "signal_seconds",
 }
 """Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ. Every source accepts both names."""
-CUSTOM = "additional_parameters"
+ADDITIONAL_PARAMETERS = "additional_parameters"
 """The field for extra sbatch options. A layer holds each option separately, as `additional_parameters.OPTION`."""
-GPU_FIELDS = ("gpus", "gpus_per_task", "gres", f"{CUSTOM}.gpus")
+GPU_FIELDS = ("gpus", "gpus_per_task", "gres", f"{ADDITIONAL_PARAMETERS}.gpus")
 MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
 CPU_FIELDS = ("cpus", "cpus_per_gpu")
 _EXPECTED = {
@@ -43,7 +43,7 @@ _EXPECTED = {
     **dict.fromkeys(MEMORY_FIELDS, "a size such as 16G"),
     **dict.fromkeys(("gpus", "gpus_per_task"), "a number of GPUs, on SLURM optionally with a type, such as a100:1"),
     **dict.fromkeys(("setup", "srun_args"), "a list of strings in brackets"),
-    CUSTOM: "sbatch options with their values, such as {mail-type:END}",
+    ADDITIONAL_PARAMETERS: "sbatch options with their values, such as {mail-type:END}",
 }
 
 
@@ -83,15 +83,15 @@ def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
         setting = Setting(f"{prefix}{name}", value, _convert(field, name, value))
         if layer.setdefault(field, setting).value != setting.value:
             raise ConfigError(f"{layer[field]} and {setting} are the same setting. Remove one of them.")
-    if CUSTOM in layer and isinstance(layer[CUSTOM].value, dict):
-        for name, value in layer.pop(CUSTOM).value.items():
-            key, option = f"{prefix}{CUSTOM}.{name}", str(name).lstrip("-").replace("_", "-")
+    if ADDITIONAL_PARAMETERS in layer and isinstance(layer[ADDITIONAL_PARAMETERS].value, dict):
+        for name, value in layer.pop(ADDITIONAL_PARAMETERS).value.items():
+            key, option = f"{prefix}{ADDITIONAL_PARAMETERS}.{name}", str(name).lstrip("-").replace("_", "-")
             if option in OPTION_FIELDS and value is not None:  # overrides the dedicated setting, as in submitit
                 # YAML reads an unquoted 12:00:00 as 43200. Keep such a time as an int, so that validation rejects it.
                 text = value if option == "time" and type(value) is int and value >= 3600 else str(value)
                 layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, text))
             else:
-                layer[f"{CUSTOM}.{option}"] = Setting(key, value, value)
+                layer[f"{ADDITIONAL_PARAMETERS}.{option}"] = Setting(key, value, value)
     return layer
 
 
@@ -152,7 +152,7 @@ def dump_layer(layer: Layer) -> dict[str, Any]:
     """Return a layer's values as nested settings, by field name."""
     settings = {field: setting.value for field, setting in layer.items() if "." not in field}
     options = {field.partition(".")[2]: s.value for field, s in layer.items() if "." in field and s.value is not None}
-    return {CUSTOM: options, **settings} if options else settings
+    return {ADDITIONAL_PARAMETERS: options, **settings} if options else settings
 
 
 def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> LaunchConfig:
@@ -193,13 +193,13 @@ def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[st
     supported = [submitit_names.get(field, field) for field in read_defaults(backend)]
     errors = {}
     for field, setting in layer.items():
-        base_field = CUSTOM if field.startswith(f"{CUSTOM}.") else field
+        base_field = ADDITIONAL_PARAMETERS if field.startswith(f"{ADDITIONAL_PARAMETERS}.") else field
         if base_field not in FIELDS:
             prefix = setting.key.removesuffix(field)
             similar = get_close_matches(field, [*supported, *read_defaults(backend)], n=1, cutoff=0.7)
             hint = f"Did you mean {prefix}{similar[0]}?" if similar else f"Available: {', '.join(supported)}."
-            if CUSTOM in supported:
-                hint += f" Other sbatch options belong in {prefix}{CUSTOM}."
+            if ADDITIONAL_PARAMETERS in supported:
+                hint += f" Other sbatch options belong in {prefix}{ADDITIONAL_PARAMETERS}."
             errors[field] = f"{setting}: unknown launcher setting. {hint}"
         elif portable or setting.value is None:
             continue

@@ -281,7 +281,7 @@ def _submit(
     """Submit one job array, record it in the manifest and return its job id."""
     from llama_c4.launch.slurm.submitit_adapter import submit_held
 
-    submission = create_submission(folder, stage, slots, cluster="slurm", code=code_hash, slurm_cluster=cluster)
+    submission = create_submission(folder, stage, slots, cluster="slurm", source_hash=code_hash, slurm_cluster=cluster)
     record_submitting(folder, submission)
     try:
         job = submit_held(
@@ -383,7 +383,7 @@ def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = Fa
     def observe_all(accounting: Mapping[str, str]) -> list[Observation]:
         observations = [
             resolve_status(
-                *key, submission=submission_by_slot[key], record=records[key], queue=queue, accounts=accounting
+                *key, submission=submission_by_slot[key], record=records[key], queue=queue, sacct_states=accounting
             )
             for key in slots
         ]

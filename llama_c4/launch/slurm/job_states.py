@@ -34,7 +34,7 @@ def resolve_status(
     submission: Submission | None,
     record: SlotRecord | None,
     queue: Mapping[str, QueueEntry] | None,
-    accounts: Mapping[str, str],
+    sacct_states: Mapping[str, str],
 ) -> Observation:
     """Combine the sources of information about one job into its status.
 
@@ -43,7 +43,7 @@ def resolve_status(
         submission: The job's latest submission; None if it was never submitted.
         record: The status file that the job last wrote.
         queue: Job id → squeue row; None if squeue did not respond.
-        accounts: Job id → latest state in sacct.
+        sacct_states: Job id → latest state in sacct.
     """
     num_attempts = 0 if record is None else record.starts
     if submission is None or submission.job is None:
@@ -57,8 +57,8 @@ def resolve_status(
     elif row is not None:
         state, reason = _translate_slurm_state(row.state, current_record)
         reason = reason or (row.reason if state == "pending" and row.reason != "None" else "")
-    elif job in accounts and not (queue is None and accounts[job] == PREEMPTED):  # it may have been requeued
-        state, reason = _translate_slurm_state(accounts[job], current_record)
+    elif job in sacct_states and not (queue is None and sacct_states[job] == PREEMPTED):  # it may have been requeued
+        state, reason = _translate_slurm_state(sacct_states[job], current_record)
         if state in ("pending", "running"):
             # Either accounting lags behind the queue, which no longer lists the job, or squeue did not respond.
             state, reason = (

@@ -105,7 +105,7 @@ def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]
     seconds, qos = parse_time_limit(time), environ.get("SBATCH_QOS", resources.qos)
     # Many clusters accept a job that exceeds its partition's time limit, and then never start it.
     is_too_long = bool(partitions) and all(parse_time_limit(row["MaxTime"]) < seconds for row in partitions)
-    if is_too_long and not (qos is not None and scheduler.may_exceed_partitions(qos)):
+    if is_too_long and not (qos is not None and scheduler.qos_overrides_time_limit(qos)):
         allowed = ", ".join(f"{row['PartitionName']} allows {row['MaxTime']}" for row in partitions)
         yield (
             f"{limit}: exceeds the partition's time limit ({allowed}), so the job would never start. Set a shorter "

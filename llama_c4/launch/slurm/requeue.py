@@ -57,7 +57,7 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     return f"the checkpoint is saved, but `scontrol requeue {job}` failed: {reason}; run the same command to resume"
 
 
-def count_timeout(attempt: Attempt, job: str) -> str:
+def record_timeout_and_check_limit(attempt: Attempt, job: str) -> str:
     """If the job stopped at its time limit, record the timeout and check the total against `max_num_timeout`.
 
     Returns:

@@ -155,7 +155,7 @@ def _query_scontrol(*args: str, cluster: str | None) -> list[dict[str, str]]:
     return [dict(field.partition("=")[::2] for field in line.split()) for line in text.splitlines()]
 
 
-def may_exceed_partitions(qos: str) -> bool:
+def qos_overrides_time_limit(qos: str) -> bool:
     """Check whether a quality of service (QOS) lets jobs exceed their partition's time limit."""
     try:
         text = _run_command("sacctmgr", "--noheader", "--parsable2", "show", "qos", qos, "format=Flags")

@@ -133,7 +133,7 @@ def _preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
     device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)
     print(
         format_forecast(
-            forecast_stages({STAGE: len(jobs)}, {STAGE: jobs}, given={}, history=throughputs, device=device)
+            forecast_stages({STAGE: len(jobs)}, {STAGE: jobs}, user_rates={}, history=throughputs, device=device)
         )
     )
     errors = [*cluster.check_stages([stage]), *check_data(jobs)]

@@ -22,10 +22,10 @@ from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.recording.cadence import is_due
-from llama_c4.launch.local_gpus import visible_gpus
+from llama_c4.launch.local_gpus import list_visible_gpus
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
-from llama_c4.model.accounting import num_non_embedding, num_parameters
+from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
@@ -114,33 +114,35 @@ def forecast_stages(
     num_jobs: Mapping[str, int],
     runs: Mapping[str, Sequence[ForecastRun]],
     *,
-    given: Mapping[str, float],
+    user_rates: Mapping[str, float],
     history: Throughputs,
     device: Device,
-    measured: BenchmarkLookup = skip_benchmark_lookup,
+    lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
 ) -> list[Forecast]:
     """Forecast the cost of each stage.
 
     Args:
         num_jobs: Stage → maximum number of runs.
         runs: Stage → all candidate runs.
-        given: Stage → throughput from `--rate`, in targets per second. The key "" applies to all stages.
+        user_rates: Stage → throughput from `--rate`, in targets per second. The key "" applies to all stages.
         history: Throughputs of finished runs.
         device: The jobs' device, for runs whose `runtime.device` does not specify it.
-        measured: Used if the user gave no throughput and no run of the same size has finished.
+        lookup_benchmark: Used if the user gave no throughput and no run of the same size has finished.
     """
-    unknown = sorted(set(given) - {"", *runs})
+    unknown = sorted(set(user_rates) - {"", *runs})
     if unknown:
         raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(runs)}.")
     return [
-        _forecast_stage(stage, num_jobs[stage], [run.config for run in planned], given, history, device, measured)
+        _forecast_stage(
+            stage, num_jobs[stage], [run.config for run in planned], user_rates, history, device, lookup_benchmark
+        )
         for stage, planned in runs.items()
     ]
 
 
 def predict_device(*, is_local: bool, gpus: int | None = None) -> Device:
     """Predict the device type of local runs, or of remote jobs that request `gpus` GPUs."""
-    return "cpu" if gpus == 0 or (is_local and not visible_gpus()) else "cuda"
+    return "cpu" if gpus == 0 or (is_local and not list_visible_gpus()) else "cuda"
 
 
 def _forecast_stage(
@@ -227,7 +229,7 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> 
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
     if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
-        num_values -= num_non_embedding(config.model)
+        num_values -= num_non_embedding_parameters(config.model)
     return bytes_per_value * num_values * (num_workers(config.topology) or 1)
 
 

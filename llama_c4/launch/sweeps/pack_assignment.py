@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from llama_c4.config.packed_runs import pack_config, pack_key
+from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
@@ -42,12 +42,12 @@ def plan_packs(
     )
     groups: dict[str, list[PackedRun]] = {}
     for job in jobs:
-        groups.setdefault(pack_key(job.config) or job.label, []).append(job)
+        groups.setdefault(compute_pack_key(job.config) or job.label, []).append(job)
     return [pack for group in groups.values() for pack in _split_to_fit(group, estimate, measure)]
 
 
 def _split_to_fit(jobs: list[PackedRun], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackedRun]]:
-    if len(jobs) == 1 or _fits(pack_config([job.config for job in jobs]), estimate, measure):
+    if len(jobs) == 1 or _fits(build_pack_config([job.config for job in jobs]), estimate, measure):
         return [jobs]
     middle = (len(jobs) + 1) // 2
     return [*_split_to_fit(jobs[:middle], estimate, measure), *_split_to_fit(jobs[middle:], estimate, measure)]

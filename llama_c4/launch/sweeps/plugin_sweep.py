@@ -27,7 +27,7 @@ from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.sweep import Job
 from llama_c4.launch.search.sweeper_config import check_plugin
@@ -45,7 +45,7 @@ def check_plugin_launcher(config: DictConfig) -> None:
     """Raise ConfigError for an unknown key in `hydra.launcher`, or a joblib setting that cannot work."""
     check_plugin(config, "launcher")
     try:
-        with current_config(config):
+        with use_as_hydra_config(config):
             settings = dict(config.hydra.launcher)
     except OmegaConfBaseException as error:
         raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Set it to a valid value.") from error
@@ -101,7 +101,7 @@ def _build_launcher_config(jobs: Sequence[Job]) -> DictConfig:
     config = compose_hydra(jobs[0].overrides, job_num=jobs[0].hydra_job_num)
     hydra = config.hydra
     hydra.sweep.dir, hydra.sweep.subdir = str(Path(jobs[0].config.run.output_dir).absolute()), "."
-    with current_config(config):
+    with use_as_hydra_config(config):
         OmegaConf.resolve(hydra.launcher)
         hydra.job.name = str(hydra.job.name)
     hydra.output_subdir, hydra.job.chdir, hydra.job.env_set, hydra.verbose = None, False, {}, False

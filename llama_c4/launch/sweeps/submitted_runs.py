@@ -15,7 +15,7 @@ from pathlib import Path
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import quote_path
-from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder
+from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.manifest import read_manifest
@@ -111,7 +111,7 @@ def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> 
         if (plan[slot].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
             yield SubmittedRun(job, folder, slot, slot in active)
         elif slot in active:
-            changes = ", ".join(recipe_differences(load_config(config_file), job.config))
+            changes = ", ".join(list_recipe_differences(load_config(config_file), job.config))
             raise ConfigError(
                 f"{run_folder(job.config)}: a queued or running job trains another recipe there ({changes}). Choose "
                 f"another hydra.sweep.dir or run.name, or run `llama-c4 jobs {quote_path(folder)} --cancel`."

@@ -12,8 +12,8 @@ from pathlib import Path
 from hydra.types import RunMode
 from omegaconf import DictConfig
 
-from llama_c4.config.compose import get_selected_choices, read_widen, with_sweep_axes
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.compose import get_selected_choices, prepend_sweep_axes, read_widen
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.errors import ConfigError
@@ -71,10 +71,10 @@ def read_sweep(overrides: list[str]) -> Sweep:
         ConfigError: The sweeper, the launcher or a job is invalid, or two jobs of a grid are the same run.
     """
     widen, overrides = split_widen(overrides)
-    job_overrides = with_sweep_axes(split_launch(overrides)[1])
+    job_overrides = prepend_sweep_axes(split_launch(overrides)[1])
     config = compose_hydra(job_overrides)
     config.hydra.mode = RunMode.MULTIRUN
-    with current_config(config):
+    with use_as_hydra_config(config):
         check_sweeper(config)
     space = None if config.hydra.sweeper._target_ == BASIC_SWEEPER else read_search_space(job_overrides)
     jobs = plan_sweep(job_overrides, check=check_job) if space is None else plan_examples(space)
@@ -99,7 +99,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
             )
     if space is None:
         return Sweep(launcher, launch, jobs, config, widening, None)
-    with current_config(config):
+    with use_as_hydra_config(config):
         search = Search(config, space, jobs, selected)
     return Sweep(launcher, launch, list(islice(cycle(jobs), search.num_trials)), config, None, search)
 
@@ -125,7 +125,10 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
     callback_args = {"config": config, "config_name": config.hydra.job.config_name}
     if Path(read_unresolved(config.hydra.sweep, "dir")) == Path(UNSET_DIR):  # callbacks write their files there
         config.hydra.sweep.dir = str(sweep.search.folder) if sweep.search else sweep.jobs[0].config.run.output_dir
-    with current_config(config), configure_logging("hydra.hydra_logging", read_logging(config, "hydra.hydra_logging")):
+    with (
+        use_as_hydra_config(config),
+        configure_logging("hydra.hydra_logging", read_logging(config, "hydra.hydra_logging")),
+    ):
         callbacks = load_callbacks(config)
         callbacks.on_multirun_start(**callback_args)
         try:
@@ -138,7 +141,7 @@ def _run_grid(sweep: Sweep, train: Train) -> int:
     logger.info(f"sweep of {format_count(len(sweep.jobs), 'job')}; runs that are already finished are skipped")
     exit_code, failures = _run_in_batches(sweep, sweep.jobs, train)
     jobs, widening = list(sweep.jobs), sweep.widening
-    rounds_left = widening.times if widening else 0
+    rounds_left = widening.max_extensions if widening else 0
     while (
         widening
         and exit_code not in STOP_EXIT_CODES

@@ -32,11 +32,11 @@ class Widening:
 
     Attributes:
         key: The setting that gets new values.
-        times: Maximum number of extensions.
+        max_extensions: Maximum number of extensions.
     """
 
     key: str
-    times: int
+    max_extensions: int
 
 
 def split_widen(overrides: Sequence[str]) -> tuple[str | None, list[str]]:

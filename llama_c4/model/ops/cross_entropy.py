@@ -215,7 +215,7 @@ def _sum_without_gradients(
 
 
 @torch.no_grad()
-def target_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap: Softcap | None = None) -> Tensor:
+def compute_token_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap: Softcap | None = None) -> Tensor:
     """Compute the per-token cross-entropy, without gradients and without materializing the full logits.
 
     Args:

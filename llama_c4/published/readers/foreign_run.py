@@ -61,10 +61,10 @@ def keep_latest(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def rename_settings(
-    settings: Mapping[str, Any], names: Mapping[str, str], *, not_recipe: Sequence[str]
+    settings: Mapping[str, Any], names: Mapping[str, str], *, metadata_patterns: Sequence[str]
 ) -> dict[str, Any]:
     """Rename settings by `names`. Move keys that match a metadata glob pattern under `run.`, which grouping ignores."""
     return {
-        f"run.{key}" if any(fnmatchcase(key, pattern) for pattern in not_recipe) else names.get(key, key): value
+        f"run.{key}" if any(fnmatchcase(key, pattern) for pattern in metadata_patterns) else names.get(key, key): value
         for key, value in settings.items()
     }

@@ -78,7 +78,7 @@ def read(files: RunFiles) -> ForeignRun:
         files.errors.append(f"{files.metrics[0].source}: expected a `step` and a `train_loss` or `val_loss`")
     lr_key = _find_setting(config, _ALIASES["lr"])
     return ForeignRun(
-        settings=rename_settings(config.values, names, not_recipe=_METADATA_PATTERNS),
+        settings=rename_settings(config.values, names, metadata_patterns=_METADATA_PATTERNS),
         records=records,
         state=str(files.read_json(RESULT_FILE).values.get("status") or "").strip() or UNKNOWN_STATE,
         message="unknown format" + (f"; ignored fields: {', '.join(ignored)}" if ignored else ""),

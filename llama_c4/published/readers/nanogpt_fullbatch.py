@@ -102,7 +102,7 @@ def _read_settings(files: RunFiles, batch_tokens: int | None) -> dict[str, Any]:
     if config.get("mode") == "full":  # nanogpt-fullbatch ignores both settings in this mode
         config |= {"batch_tokens": batch_tokens, "minibatch_source": "fixed"}
     unused = ("dataset_tokens",) if config.get("minibatch_source") == "stream" else ()
-    settings = rename_settings(config, _SETTINGS, not_recipe=(*_METADATA_PATTERNS, *unused))
+    settings = rename_settings(config, _SETTINGS, metadata_patterns=(*_METADATA_PATTERNS, *unused))
     # Identify the corpus by the name of the validation files' folder, since the full path differs between machines.
     corpus = str(config.get("val_glob", "")).rpartition("/")[0].rpartition("/")[2]
     return settings | {"data.name": corpus or "unknown"}

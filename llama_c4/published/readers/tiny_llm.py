@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from llama_c4.checkpoint.paths import STATUS_FILE
-from llama_c4.metrics.records import worker_fields
+from llama_c4.metrics.records import build_worker_fields
 from llama_c4.published.readers.files import ENVIRONMENT_FILE, RESULT_FILE, Row, RunFiles
 from llama_c4.published.readers.foreign_run import UNKNOWN_STATE, ForeignRun, keep_latest, rename_settings
 
@@ -66,7 +66,7 @@ def read(files: RunFiles) -> ForeignRun:
     # tiny-llm's wall-clock time covers only the time since the last resume.
     was_resumed = (files.folder / "environment-resume.json").exists()
     return ForeignRun(
-        settings=rename_settings(config.values, _SETTINGS, not_recipe=_METADATA_PATTERNS),
+        settings=rename_settings(config.values, _SETTINGS, metadata_patterns=_METADATA_PATTERNS),
         records=records,
         state=state,
         message="; ".join(filter(None, ("written by tiny-llm", error))),
@@ -90,5 +90,7 @@ def _read_records(rows: list[Row]) -> Iterator[dict[str, Any]]:
             continue
         for theirs, ours in (("local_losses", "loss"), ("local_grad_norms", "grad_norm")):
             if isinstance(values := row.values.get(theirs), list):
-                fields |= worker_fields(ours, ((i, v) for i, v in enumerate(values) if isinstance(v, (int, float))))
+                fields |= build_worker_fields(
+                    ours, ((i, v) for i, v in enumerate(values) if isinstance(v, (int, float)))
+                )
         yield {"kind": row.values["event"], **counters, **fields}

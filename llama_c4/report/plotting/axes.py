@@ -12,7 +12,7 @@ from llama_c4.report.plotting.curves import MAX_POINTS, Band, Curve, Points
 from llama_c4.report.plotting.palette import NUM_HUES, LineStyle, get_line_style
 from llama_c4.report.plotting.spec import Layer, Series
 
-SPREAD_ALPHA = 0.2
+BAND_ALPHA = 0.2
 _NONFINITE_HEIGHT, _ZERO_HEIGHT, _MARK_STEP = 0.96, 0.03, 0.05
 
 
@@ -38,7 +38,7 @@ class CurvePainter:
         self.scale = scale
         self.max_points = max_points
         self.style_index = 0
-        self.levels: set[float] = set()
+        self.reference_heights: set[float] = set()
 
     @property
     def style(self) -> LineStyle:
@@ -69,9 +69,9 @@ class CurvePainter:
 
     def draw_reference_line(self, height: float, label: str) -> None:
         """Draw a horizontal line labelled at its right end, once per height."""
-        if height in self.levels:
+        if height in self.reference_heights:
             return
-        self.levels.add(height)
+        self.reference_heights.add(height)
         self.axes.axhline(height, color=self.colours["muted"], linewidth=1, linestyle=(0, (4, 3)))
         self.axes.annotate(
             label,
@@ -90,7 +90,7 @@ class CurvePainter:
             self.axes.vlines(full_band.x, full_band.low, full_band.high, color=self.colour, linewidth=self.scale)
             return
         band = full_band.downsample(self.max_points)
-        self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=SPREAD_ALPHA, linewidth=0)
+        self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=BAND_ALPHA, linewidth=0)
 
     def _draw_line(self, visible: Curve, layer: Layer) -> None:
         dashes = (0, self.style.dashes) if self.style.dashes else "solid"

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.distributions import t_quantile
-from llama_c4.stats.seed_variance import NEAR, PRIOR_DF
+from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN, PRIOR_DF
 
 Points = NDArray[np.float64]
 
@@ -104,7 +104,7 @@ def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
         lowest[indices] = np.minimum(lowest[indices], y.mean(axis=0))
     for group_x, y in replicated:
         indices = np.searchsorted(x, group_x)
-        is_near = y.mean(axis=0) <= lowest[indices] + NEAR
+        is_near = y.mean(axis=0) <= lowest[indices] + NEAR_BEST_MARGIN
         squares[indices] += is_near * y.var(axis=0) * len(y)
         pooled_df[indices] += is_near * (len(y) - 1)
     if not (pooled_df >= MIN_CI_DF).any():
@@ -117,7 +117,7 @@ def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
 
 def _compute_ci_band(group_x: Points, y: Points, x: Points, lowest: Points, squares: Points, pooled_df: Points) -> Band:
     indices, mean = np.searchsorted(x, group_x), y.mean(axis=0)
-    is_near = mean <= lowest[indices] + NEAR
+    is_near = mean <= lowest[indices] + NEAR_BEST_MARGIN
     df = np.where(is_near, pooled_df[indices], len(y) - 1)
     variance = np.where(is_near, squares[indices], y.var(axis=0) * len(y)) / df
     # As in `seed_variance.moderate`: pooling must not hide an unstable recipe.

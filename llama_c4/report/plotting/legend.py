@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from llama_c4.report.plotting.axes import SPREAD_ALPHA
+from llama_c4.report.plotting.axes import BAND_ALPHA
 from llama_c4.report.plotting.grouping import Line
 from llama_c4.report.plotting.palette import LIGHT, get_line_style
 from llama_c4.report.plotting.spec import POINTS_PER_INCH, Layout, Plot
@@ -18,8 +18,8 @@ from llama_c4.results.labels import elide_middle
 
 
 def list_legend_labels(plot: Plot, lines: Sequence[Line]) -> list[str]:
-    """List the labels of the runs or quantities, in the order of `Plot.legend_entries`."""
-    return [name for _, name in plot.legend_entries(lines)] or [_label_single_line(lines)]
+    """List the labels of the runs or quantities, in the order of `Plot.list_legend_entries`."""
+    return [name for _, name in plot.list_legend_entries(lines)] or [_label_single_line(lines)]
 
 
 def _label_single_line(lines: Sequence[Line]) -> str:
@@ -36,7 +36,7 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     """
     max_chars = int(1.65 * layout.width / layout.font)  # for one column; half as many for two
     scale = layout.scale
-    styles = [get_line_style(index) for index, _ in plot.legend_entries(lines) or [(0, "")]]
+    styles = [get_line_style(index) for index, _ in plot.list_legend_entries(lines) or [(0, "")]]
     handles: list[Any] = [
         Line2D(
             [], [], color=LIGHT[style.colour], marker=style.marker, linestyle=(0, style.dashes) if style.dashes else "-"
@@ -46,15 +46,15 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     for handle in handles:
         handle.set(markersize=6 * scale, linewidth=1.5 * scale)
     labels = [elide_middle(text, max_chars) for text in texts]
-    for layer in plot.marker_layers(lines):
+    for layer in plot.list_marker_layers(lines):
         handles.append(Line2D([], [], color=LIGHT["muted"], marker=styles[0].marker, linestyle="none"))
         handles[-1].set(markersize=layer.marker_size * scale, alpha=layer.alpha)
         labels.append(layer.marker_label)
-    for marker, meaning in plot.undrawable_marks(lines):
+    for marker, meaning in plot.list_undrawable_marks(lines):
         handles.append(Line2D([], [], color=LIGHT["ink"], marker=marker, markersize=8 * scale, linestyle="none"))
         labels.append(meaning)
     if band_description := plot.describe_bands(lines):
-        handles.append(Patch(color=LIGHT["muted"], alpha=SPREAD_ALPHA, linewidth=0))
+        handles.append(Patch(color=LIGHT["muted"], alpha=BAND_ALPHA, linewidth=0))
         labels.append(band_description)
     columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
     legend = figure.legend(handles, labels, loc="lower center", ncols=columns, fontsize="small", frameon=False)

@@ -158,7 +158,7 @@ class Plot:
                 by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(points)
         return list(by_layer.values())
 
-    def legend_entries(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
+    def list_legend_entries(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
         """List (style index, label) for the lines, or for the quantities of a single run; may be empty."""
         if len(lines) == 1:
             quantities = self.build_series(lines) if len(lines[0].runs) == 1 else []
@@ -170,12 +170,12 @@ class Plot:
         runs = [run for line in lines for run in line.runs]
         return set(filter(None, map(self.lower_bound, runs))) if len(group_by_corpus(runs)) == 1 else set()
 
-    def marker_layers(self, lines: Sequence[Line]) -> list[Layer]:
+    def list_marker_layers(self, lines: Sequence[Line]) -> list[Layer]:
         """List the layers that the legend distinguishes by marker size."""
         layers = {series.layer.marker_label: series.layer for series in self.build_series(lines)}
         return [layer for name, layer in layers.items() if name]
 
-    def undrawable_marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
+    def list_undrawable_marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
         """List (matplotlib marker, meaning) for each kind of value that occurs but that the y axis cannot show."""
         curves = [series.curve for series in self.build_series(lines)]
         marks = [("x", "NaN or infinite")] if any(points.find_nonfinite_ranges() for points in curves) else []

@@ -15,7 +15,7 @@ from hydra.core.utils import setup_globals
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_dirname
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.errors import ConfigError
@@ -95,7 +95,7 @@ def describe_jobs(runs: Iterable[tuple[RunConfig, Sequence[str], int | None]]) -
 
 def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
     tree = cast("dict[str, Any]", OmegaConf.to_container(full_config, enum_to_str=True))
-    with current_config(full_config):
+    with use_as_hydra_config(full_config):
         names = list(full_config.hydra.job.env_copy)
     # Hydra copies env_copy values into env_set. Store references instead, so that secrets are not written to files.
     tree["hydra"]["job"]["env_set"] |= {name: f"${{oc.env:{name}}}" for name in names}

@@ -28,7 +28,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.checkpoint.paths import STATUS_FILE
 from llama_c4.checkpoint.run_folder import RESULT_FILE, read_status
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
@@ -105,7 +105,7 @@ def run_hydra_job(job: HydraJob, train: Callable[[], int]) -> int:
     Raises:
         ConfigError: A Hydra setting is invalid; nothing was written.
     """
-    with activate_jobs([job], train) as (active,), current_config(active.full_config):
+    with activate_jobs([job], train) as (active,), use_as_hydra_config(active.full_config):
         if job.num is not None or not active.callbacks.callbacks:
             return train()
         arguments = {"config": active.full_config, "config_name": active.full_config.hydra.job.config_name}
@@ -133,7 +133,7 @@ def activate_jobs(
     """
     configs, settings = [build_full_config(job) for job in jobs], []
     for job, config in zip(jobs, configs, strict=True):
-        with override_environment(job.copied_env), current_config(config):
+        with override_environment(job.copied_env), use_as_hydra_config(config):
             settings.append(read_job_settings(config))
     if packed:
         _check_packable(settings)
@@ -144,7 +144,7 @@ def activate_jobs(
         stack.enter_context(override_environment({} if jobs[0].inherits_env else process_settings.env))
         stack.enter_context(importable_launch_directory())
         if not in_sweep and is_rank_zero:
-            with current_config(configs[0]):
+            with use_as_hydra_config(configs[0]):
                 hydra_logging = read_logging(configs[0], "hydra.hydra_logging")
             if hydra_logging:
                 stack.enter_context(configure_logging("hydra.hydra_logging", hydra_logging))
@@ -154,7 +154,7 @@ def activate_jobs(
         )
         log, active = JobLog(handlers, jobs[0].folder), []
         for job, config, job_settings in zip(jobs, configs, settings, strict=True):
-            with current_config(config):
+            with use_as_hydra_config(config):
                 callbacks = (
                     load_job_callbacks(config, in_sweep=in_sweep, packed=packed) if is_rank_zero else Callbacks()
                 )
@@ -214,7 +214,7 @@ def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
     full_config, settings = active.full_config, active.settings
     if config != active.job.config:
         full_config.merge_with(build_run_nodes(config))
-    with current_config(full_config), contextlib.chdir(folder) if settings.chdir else contextlib.nullcontext():
+    with use_as_hydra_config(full_config), contextlib.chdir(folder) if settings.chdir else contextlib.nullcontext():
         if read_rank_info().rank > 0:
             yield
             return
@@ -250,7 +250,7 @@ def scratch_job(active: ActiveJob | None = None) -> Iterator[None]:
             full_config.hydra.run.dir = full_config.hydra.runtime.output_dir = scratch
         else:
             full_config = build_full_config(dataclasses.replace(active.job, resume=Path(scratch)))
-        stack.enter_context(current_config(full_config))
+        stack.enter_context(use_as_hydra_config(full_config))
         if active is not None and active.settings.chdir:
             stack.enter_context(contextlib.chdir(scratch))
         yield

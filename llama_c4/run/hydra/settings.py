@@ -19,7 +19,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_compose import current_config
+from llama_c4.config.composition.hydra_compose import use_as_hydra_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.hydra.description import HydraJob, build_full_config
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging, place_log_files
@@ -108,7 +108,7 @@ def check_job_settings(full_config: DictConfig) -> None:
     config = copy.deepcopy(full_config)
     if OmegaConf.is_missing(config.hydra.runtime, "output_dir"):
         config.hydra.runtime.output_dir = str(Path("RUN").absolute())
-    with current_config(config), importable_launch_directory():
+    with use_as_hydra_config(config), importable_launch_directory():
         try:
             settings = read_job_settings(config)
         except _UnsetVariableError:  # e.g. SLURM_JOB_ID, which is set only in the job; the job repeats this check
@@ -132,7 +132,7 @@ def load_callbacks(full_config: DictConfig) -> Callbacks:
     While the caller holds the result, sweep jobs in this process that have the same callback settings use the same
     instances. A callback can therefore collect results in `on_job_end` and report them in `on_multirun_end`.
     """
-    with current_config(full_config), importable_launch_directory():
+    with use_as_hydra_config(full_config), importable_launch_directory():
         callbacks = _instantiate_callbacks(full_config)
         _live_callbacks[repr(resolve_setting(full_config, "hydra.callbacks"))] = callbacks
     return callbacks

@@ -16,7 +16,7 @@ from typing import Any, cast
 from llama_c4.checkpoint.paths import CHECKSUMS_FILE, PUBLISHED_ANALYSES, TOKENIZER_FILE, list_checkpoints
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.config.conf_files import SHAPE_FIELDS, model_names
+from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
 from llama_c4.config.workers import check_single_model
@@ -168,7 +168,7 @@ def _find_nearest_preset(model: ModelConfig) -> str:
     """Find the `model=` choice of the same architecture with the most similar shape; runs do not store the choice."""
     distances = {
         name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE_FIELDS, shape, strict=True))
-        for shape, name in model_names().items()
+        for shape, name in get_model_names().items()
     }
     is_speedrun = isinstance(model, SpeedrunConfig)
     candidates = [name for name in distances if name.startswith("speedrun") == is_speedrun or distances[name] == 0]

@@ -76,9 +76,9 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
             summaries[recipe] = (loss, sd, count)
     return LossTable(
         losses,
-        measured=path.name,
+        source=path.name,
         noise=pool_reported_sds(summaries.values()),
-        deviations={recipe: sd for recipe, (_, sd, _) in summaries.items()},
+        reported_sds={recipe: sd for recipe, (_, sd, _) in summaries.items()},
         is_mean=columns.count is not None,
         warnings=[*warnings, *skipped, *grouping_warnings],
     )

@@ -12,7 +12,7 @@ from decimal import Decimal
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.fields import added_settings
+from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.results.labels import MAX_LABEL_KEYS
 from llama_c4.studies.loss_table.columns import Columns, find_config_key, normalize
 from llama_c4.studies.loss_table.parsing import Row, format_cell
@@ -176,7 +176,7 @@ def normalize_number(text: str, has_decimal_comma: bool) -> str:
 def read_column(rows: list[Row], index: int, name: str, has_decimal_comma: bool) -> list[str]:
     """Read the cells of a column, normalizing equal values to the same spelling."""
     # Runs from before a setting was introduced have an empty cell, which stands for the setting's legacy default.
-    default = format_cell(added_settings().get(find_config_key(name) or ""))
+    default = format_cell(get_legacy_defaults().get(find_config_key(name) or ""))
     cells = [row.cells[index] or default for row in rows]
     integer_part = r"\d+" if has_decimal_comma else "0"
     decimal_comma = re.compile(rf"(=-?{integer_part}),(?=\d+([eE][-+]?\d+)?($| |,\D))")

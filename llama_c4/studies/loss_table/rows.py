@@ -10,7 +10,7 @@ from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import MISSING, format_count
-from llama_c4.stats.t_tests import rounding_step
+from llama_c4.stats.t_tests import infer_rounding_step
 from llama_c4.studies.loss_table.columns import Columns, normalize
 from llama_c4.studies.loss_table.parsing import Row
 
@@ -181,7 +181,7 @@ def _is_aggregate(text: str, losses: list[float]) -> bool:
     """Check whether a cell may be a summary statistic of the losses, rounded to its own precision."""
     if (value := parse_number(text)) is None or len(losses) < 2:
         return True
-    tolerance = max(0.51 * rounding_step([value]), 1e-6)
+    tolerance = max(0.51 * infer_rounding_step([value]), 1e-6)
     statistics = (fmean(losses), median(losses), min(losses), max(losses), sum(losses), len(losses))
     may_be_sd = value <= max(losses) - min(losses)
     return may_be_sd or any(abs(value - statistic) <= tolerance for statistic in statistics)

@@ -15,7 +15,7 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
-from llama_c4.stats.legacy_sequential_test import MAX_CHANGES, RISK, LegacyRule, Verdict
+from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule, Verdict
 from llama_c4.stats.sequential_test import SequentialRule
 
 HISTORY_FILE = "trials.json"
@@ -78,7 +78,7 @@ class TrialHistory:
         spent = math.fsum(
             baseline.rule.risk_spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
         )
-        return MAX_CHANGES - len(baseline_indices), RISK - spent
+        return MAX_CHANGES - len(baseline_indices), FAMILY_WISE_ALPHA - spent
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from llama_c4.config.formatting import format_count
-from llama_c4.stats.legacy_sequential_test import MAX_CHANGES, RISK, LegacyRule
+from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule
 from llama_c4.studies.table_formats import Cell, Number, Table
 from llama_c4.studies.trials.history import BaselineRecord
@@ -20,7 +20,7 @@ RECOMMENDED_CONFIRM_SEEDS = 6
 def format_gain(name: str, test: GainTest) -> str:
     """Format the estimated gain of a change and the gain that the test required."""
     gain = f"{'gains' if test.gain > 0 else 'loses'} {abs(test.gain):.4f} nats per token"
-    return f"{name} {gain} over {format_count(test.runs, 'run')} (required gain: {test.needed:.4f})"
+    return f"{name} {gain} over {format_count(test.runs, 'run')} (required gain: {test.critical_gain:.4f})"
 
 
 def format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> str:
@@ -47,7 +47,8 @@ def format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> s
 def describe_guarantee(rule: LegacyRule | SequentialRule) -> str:
     """State the error rate of a rule and its assumptions."""
     rate = (
-        f"The probability of any false positive in {MAX_CHANGES} changes is at most {RISK:.0%} if losses are normally "
+        f"The probability of any false positive in {MAX_CHANGES} changes is at most {FAMILY_WISE_ALPHA:.0%} if "
+        f"losses are normally "
         "distributed across seeds"
     )
     if rule.confirm:

@@ -18,7 +18,7 @@ from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, read_run, scan
-from llama_c4.stats.legacy_sequential_test import MAX_CHANGES, RISK, RUNS_PER_CHANGE, LegacyRule
+from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
 from llama_c4.stats.seed_variance import Noise, estimate_pooled_noise
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
 from llama_c4.studies.trials.history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
@@ -255,7 +255,7 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
     larger_df = rule.freedom + (0 if options.noise else len(larger_baseline) - rule.runs)
     limits = [
         rule.half_power_gain,
-        plan(larger_baseline, larger_df, 3 * options.runs, MAX_CHANGES, RISK).half_power_gain,
+        plan(larger_baseline, larger_df, 3 * options.runs, MAX_CHANGES, FAMILY_WISE_ALPHA).half_power_gain,
     ]
     history.against.append(BaselineRecord(str(base.folder), ids, [options.noise, options.freedom], rule, limits))
     return len(history.against) - 1
@@ -325,7 +325,7 @@ def _build_result(
         "words": overrides,
         "command": None if overrides is None else _format_train_command(overrides),
         "gain": test and test.gain,
-        "needed": test and test.needed,
+        "needed": test and test.critical_gain,
         "runs": decision.runs,
         "test": test and _test_to_json(test),
         "confirmation": decision.confirmation and _test_to_json(decision.confirmation),
@@ -386,9 +386,9 @@ def _format_pending(variant: _Recipe, decision: Decision) -> str:
     if training := [run.name for run in variant.unfinished if run.has_process]:
         return f"run again: {reason}; repeat this command when {escape_control_characters(training[0])} has finished"
     if _is_run_folder(variant) and not variant.unfinished:
-        missing_seeds = format_count(decision.missing, "more seed")
+        missing_seeds = format_count(decision.missing_runs, "more seed")
         return f"run again: {reason}; move it into a separate folder and train {missing_seeds} there"
-    return f"run again: {reason}; next analysis after {format_count(decision.missing, 'more run')}"
+    return f"run again: {reason}; next analysis after {format_count(decision.missing_runs, 'more run')}"
 
 
 def _is_run_folder(recipe: _Recipe) -> bool:

@@ -13,7 +13,7 @@ from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import plan_sweep
-from llama_c4.config.validation.rules import measured_dynamics
+from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.training_plan import build_plan
 
 # Differs from the experiment's defaults: 50 updates over 65,536 targets, evaluated every 5 updates.
@@ -108,7 +108,7 @@ def test_invalid_control_file_names_the_file_and_each_key() -> None:
 )
 def test_controls_of_the_archived_run_record_only_metrics_unless_asked(overrides, measured, policy) -> None:
     config = compose_config(["experiment=speedrun_full_batch", "control=step_matched", *overrides])
-    assert (measured_dynamics(config.dynamics), config.training.checkpoint_policy) == (measured, policy)
+    assert (list_measured_dynamics(config.dynamics), config.training.checkpoint_policy) == (measured, policy)
 
 
 @pytest.mark.parametrize("overrides", [["control=none"], ["control=step_matched", "dynamics=archive"]])

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import leaves, nullable_branches
+from llama_c4.config.fields import get_nullable_sections, leaves
 from llama_c4.config.schema import RunConfig
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -219,7 +219,7 @@ def test_per_worker_list_is_not_suggested_for_a_single_model() -> None:
 
 
 KEYS = st.sampled_from(
-    [*leaves(), *group_choices(), *nullable_branches(), "hydra.verbose", "preset.lr", "optim", "nothing.here"]
+    [*leaves(), *group_choices(), *get_nullable_sections(), "hydra.verbose", "preset.lr", "optim", "nothing.here"]
 )
 VALUES = st.one_of(
     st.text(),

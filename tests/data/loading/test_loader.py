@@ -502,7 +502,7 @@ def test_interruption_while_waiting_for_the_next_group_ends_the_thread(
 def test_out_of_range_positions_are_rejected_and_leave_the_stream_usable(
     stream: ShuffledStream, first: int, count: int
 ) -> None:
-    with pytest.raises(ValueError, match="not in a stream of 28"):
+    with pytest.raises(ValueError, match="the stream has 28 blocks"):
         stream.batch(first, count)
     assert stream.batch(27, 1).num_targets == 4
 

@@ -13,7 +13,7 @@ from llama_c4.data.batch import split_among_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.loading.loader import BlockStream, build_stream
-from llama_c4.data.loading.shuffle_order import tokens_needed
+from llama_c4.data.loading.shuffle_order import count_required_tokens
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS, markov, write_cache
 
 SEED = 3
@@ -140,6 +140,7 @@ def test_exhausted_corpus_error_suggests_the_minimum_passes(cache: TokenCache, n
 
 def test_two_passes_need_half_of_the_tokens(cache: TokenCache) -> None:
     needed = [
-        tokens_needed(markov(cache, passes=passes, **V1), total_blocks=21, context_length=4) for passes in (1, 2, 3)
+        count_required_tokens(markov(cache, passes=passes, **V1), total_blocks=21, context_length=4)
+        for passes in (1, 2, 3)
     ]
     assert needed == [85, 45, 29]

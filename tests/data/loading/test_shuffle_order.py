@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from llama_c4.data.loading.shuffle_order import GroupOrder, RangeOrder, group_tokens_needed
+from llama_c4.data.loading.shuffle_order import GroupOrder, RangeOrder, count_required_group_tokens
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS
 
 
@@ -121,7 +121,9 @@ def test_v2_without_seed_keeps_the_order_of_the_files() -> None:
     st.integers(1, 12),
 )
 def test_v2_tokens_needed_is_minimal(total: int, shard_tokens: int, group_size: int, context_length: int) -> None:
-    needed = group_tokens_needed(total, shard_tokens=shard_tokens, group_size=group_size, context_length=context_length)
+    needed = count_required_group_tokens(
+        total, shard_tokens=shard_tokens, group_size=group_size, context_length=context_length
+    )
     sizes = {"shard_tokens": shard_tokens, "group_size": group_size, "context_length": context_length}
     assert group_order(needed, **sizes).capacity >= total
     assert group_order(needed - 1, **sizes).capacity < total

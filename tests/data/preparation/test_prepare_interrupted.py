@@ -20,7 +20,7 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig
-from llama_c4.data.cache import TokenCache, partial_path
+from llama_c4.data.cache import TokenCache, get_partial_path
 from llama_c4.data.preparation import shards
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.preparation.shards import SplitWriter
@@ -68,7 +68,7 @@ def test_preparation_resumes_from_any_shard(data: C4FilesConfig) -> None:
                 run(data)
         with pytest.raises(DataError, match="incomplete"):
             TokenCache.open(data.cache_dir)
-        kept = {p.name: p.stat().st_mtime_ns for p in partial_path(Path(data.cache_dir)).glob("*.bin")}
+        kept = {p.name: p.stat().st_mtime_ns for p in get_partial_path(Path(data.cache_dir)).glob("*.bin")}
         assert len(kept) == number
         cache = run(data)
         assert shard_bytes(cache) == expected
@@ -86,7 +86,7 @@ def test_interrupted_extension_keeps_the_old_cache_and_resumes(data: C4FilesConf
                 run(data)
         assert TokenCache.open(data.cache_dir, verify=True).identity == old.identity
     assert shard_bytes(run(data)) == expected
-    assert not partial_path(Path(data.cache_dir)).exists()
+    assert not get_partial_path(Path(data.cache_dir)).exists()
 
 
 def test_different_settings_discard_interrupted_work(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,7 +103,7 @@ def test_corrupt_shard_in_the_working_folder_is_detected(data: C4FilesConfig, mo
         stop_before_shard(3, patch, Stopped())
         with pytest.raises(Stopped):
             run(data)
-    shard = min(partial_path(Path(data.cache_dir)).glob("*.bin"))
+    shard = min(get_partial_path(Path(data.cache_dir)).glob("*.bin"))
     shard.write_bytes(b"\0" * shard.stat().st_size)
     assert shard_bytes(run(data)) == expected_bytes(data)
 
@@ -126,7 +126,7 @@ def test_preparation_resumes_after_a_corrupt_archive_is_repaired(
     with pytest.raises(DataError, match=rf"{archive.name}: the archive is truncated or corrupt"):
         run(data)
     assert not Path(data.cache_dir).exists()
-    assert list(partial_path(Path(data.cache_dir)).glob("train-*.bin"))
+    assert list(get_partial_path(Path(data.cache_dir)).glob("train-*.bin"))
     with pytest.raises(DataError, match=archive.name):
         run(data)
     archive.write_bytes(good)
@@ -157,7 +157,7 @@ def test_preparation_resumes_after_a_hub_outage(data: C4FilesConfig, monkeypatch
         with pytest.raises(DataError, match=r"row 50 .* same command"):
             prepared(data.cache_dir)
         assert not Path(data.cache_dir).exists()
-    kept = {p.name: p.stat().st_mtime_ns for p in partial_path(Path(data.cache_dir)).glob("train-*.bin")}
+    kept = {p.name: p.stat().st_mtime_ns for p in get_partial_path(Path(data.cache_dir)).glob("train-*.bin")}
     pending_errors.clear()
     cache = prepared(data.cache_dir)
     assert shard_bytes(cache) == expected
@@ -218,7 +218,7 @@ def batches(document: str) -> Any:
 
 
 def test_one_cache_is_prepared_by_one_process_at_a_time(data: C4FilesConfig) -> None:
-    partial = partial_path(Path(data.cache_dir))
+    partial = get_partial_path(Path(data.cache_dir))
     partial.mkdir()
     with (partial / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -298,7 +298,7 @@ def test_signal_stops_all_workers_and_preparation_resumes_identically(
     large: tuple[C4FilesConfig, dict[str, bytes]], tmp_path: Path, number: int, after_shards: int, status: int
 ) -> None:
     data = replace(large[0], cache_dir=str(tmp_path / "cache"))
-    partial = partial_path(Path(data.cache_dir))
+    partial = get_partial_path(Path(data.cache_dir))
     process = start(data, after_shards=after_shards)
     assert (partial / "progress.json").exists() and len(list(partial.glob("train-*.bin"))) == after_shards
     pids = processes.children(process.pid)

@@ -67,7 +67,7 @@ def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
             yield document
 
     yielded, bound = list[bytes](), ShuffleByteLimit(limit=1000)
-    for document in shuffle_documents(counted(), buffer_size=100, seed=1, bound=bound):
+    for document in shuffle_documents(counted(), buffer_size=100, seed=1, byte_limit=bound):
         assert sum(read) - sum(map(len, yielded)) <= 1000 + 90 + len(document.text)
         yielded.append(document.text)
     assert sorted(yielded) == sorted(document.text for document in sized(2000))
@@ -76,7 +76,7 @@ def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
 
 def test_byte_limit_changes_nothing_until_it_is_exceeded() -> None:
     def order(bound: ShuffleByteLimit) -> list[bytes]:
-        return [document.text for document in shuffle_documents(sized(500), buffer_size=20, seed=1, bound=bound)]
+        return [document.text for document in shuffle_documents(sized(500), buffer_size=20, seed=1, byte_limit=bound)]
 
     free, loose, tight = ShuffleByteLimit(math.inf), ShuffleByteLimit(20 * 90), ShuffleByteLimit(1150)
     plain = order(free)

@@ -83,7 +83,7 @@ def test_binary_parquet_column_is_read_as_text(tmp_path: Path) -> None:
         read_texts(tmp_path / "wrong")
     twice = pyarrow.Table.from_arrays([pyarrow.array(TEXTS)] * 2, names=["text", "text"])
     parquet.write_table(twice, tmp_path / "twice")
-    with pytest.raises(DataError, match=r"twice: has several columns .*text"):
+    with pytest.raises(DataError, match=r"twice: .*several columns .*text"):
         read_texts(tmp_path / "twice")
 
 

@@ -12,7 +12,7 @@ from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective
 from llama_c4.optim.sgd import Descent
-from llama_c4.optim.stability_threshold import stability_scale
+from llama_c4.optim.stability_threshold import compute_stability_scale
 from tests.dynamics.cases import Dense, Quadratic, dense_hessian, ragged_set, trained_llama
 
 
@@ -41,7 +41,7 @@ def test_adamw_relative_sharpness_matches_dense_hessian() -> None:
         thresholds.append((2 + 2 * beta1) / ((1 - beta1) * lr) * (1 - beta1**5) * adaptive.flatten())
     scale = torch.cat(thresholds).rsqrt()
     expected = torch.linalg.eigvalsh(scale[:, None] * dense_hessian() * scale)[-1]
-    actual_scale = stability_scale(optimizer, objective.parameters)
+    actual_scale = compute_stability_scale(optimizer, objective.parameters)
     extremes, _ = relative_sharpness(DoubleBackward(objective), actual_scale, tolerance=1e-5)
     assert extremes.is_converged
     assert extremes.top[0].value == pytest.approx(float(expected), rel=1e-8)
@@ -51,7 +51,7 @@ def test_adamw_relative_sharpness_matches_dense_hessian() -> None:
 def test_adamw_sharpness_is_nan_before_second_update(updates: int) -> None:
     objective = Objective(trained_llama(), ragged_set())
     operator = Dense(dense_hessian())
-    scale = stability_scale(trained_adamw(objective, updates=updates), objective.parameters)
+    scale = compute_stability_scale(trained_adamw(objective, updates=updates), objective.parameters)
     extremes, vectors = relative_sharpness(operator, scale)
     assert math.isnan(extremes.top[0].value) and not vectors and not operator.products
 
@@ -62,7 +62,7 @@ def test_elements_without_a_second_moment_are_held_fixed() -> None:
     weight.grad = torch.tensor([1.0, 0.0, 2.0, 0.0], dtype=torch.float64)
     for _ in range(2):
         optimizer.step()
-    scale = stability_scale(optimizer, [weight])
+    scale = compute_stability_scale(optimizer, [weight])
     assert (scale == 0).tolist() == [False, True, False, True]
     assert scale.isfinite().all()
 
@@ -84,7 +84,7 @@ def test_adamw_with_a_fixed_preconditioner_diverges_just_above_one(factor: float
     for p, square in zip(x, (1.0, 4.0), strict=True):
         moments = {"exp_avg": torch.zeros_like(p), "exp_avg_sq": torch.full_like(p, square)}
         optimizer.state[p] = {"step": torch.tensor(1e9), **moments}
-    ratio = relative_sharpness(Dense(matrix), stability_scale(optimizer, x), tolerance=1e-12)[0].top[0].value
+    ratio = relative_sharpness(Dense(matrix), compute_stability_scale(optimizer, x), tolerance=1e-12)[0].top[0].value
     for group in optimizer.param_groups:
         group["lr"] *= factor / ratio
     updates = 0
@@ -105,7 +105,7 @@ def test_descent_diverges_just_above_one(form: str) -> None:
         model = Quadratic(matrix)
         options = {"variant": form, "momentum": 0.0 if form == "sgd" else 0.8, "weight_decay": 0.0, "foreach": False}
         optimizer = Descent([model.x], lr=1.0, **options)  # type: ignore[arg-type]
-        ratio = relative_sharpness(Dense(matrix), stability_scale(optimizer, [model.x]), tolerance=1e-12)[0]
+        ratio = relative_sharpness(Dense(matrix), compute_stability_scale(optimizer, [model.x]), tolerance=1e-12)[0]
         optimizer.param_groups[0]["lr"] = factor / ratio.top[0].value
         assert (distance(optimizer, matrix, model, updates=1500) < 1e-3) == settles
 
@@ -115,4 +115,4 @@ def test_optimizer_without_known_threshold_is_rejected() -> None:
     signs = Descent([x], variant="sign", lr=1.0, momentum=0.9, weight_decay=0.0, foreach=False)
     for optimizer in (signs, torch.optim.Adagrad([x])):
         with pytest.raises(ValueError, match="stability"):
-            stability_scale(optimizer, [x])
+            compute_stability_scale(optimizer, [x])

@@ -52,7 +52,7 @@ def build_context(*, length: float = 0.05) -> UpdateContext:
     snapshot = Snapshot(5, 16, LR, objective.loss(), gradient, weights, -length * gradient - decay)
     return UpdateContext(
         snapshot=snapshot, previous=previous, micro_batches=None, is_full_batch=True, model=model, objective=objective,
-        optimizer=optimizer, noise=NoiseAverage(0.9), context_length=4, before_product=lambda: None,
+        optimizer=optimizer, noise=NoiseAverage(0.9), context_length=4, before_hvp=lambda: None,
     )  # fmt: skip
 
 
@@ -62,7 +62,7 @@ def cosine(a: Tensor, b: Tensor) -> float:
 
 def test_norms_and_cosines_with_and_without_decay() -> None:
     context = build_context()
-    result, g, u = measure_norms(context).scalars, context.snapshot.gradient, context.change
+    result, g, u = measure_norms(context).scalars, context.snapshot.gradient, context.weight_delta
     assert result["norm/grad"] == pytest.approx(float(g.norm()), rel=1e-12)
     assert result["ratio/update_over_weight"] == pytest.approx(float(u.norm() / context.weights.norm()), rel=1e-12)
     assert result["cos/update_descent"] == pytest.approx(cosine(u, -g), rel=1e-10) and cosine(u, -g) < 0.999
@@ -77,7 +77,7 @@ def test_norms_and_cosines_with_and_without_decay() -> None:
 @pytest.mark.parametrize(("products", "error"), [(DoubleBackward, 1e-9), (FiniteDifferences, 1e-5)])
 def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
-    result, g, u = measure_curvature(context).scalars, context.snapshot.gradient, context.change
+    result, g, u = measure_curvature(context).scalars, context.snapshot.gradient, context.weight_delta
     quadratic_form = float(u @ hessian @ u)
     assert result["curv/update_quadratic"] == pytest.approx(quadratic_form, rel=error)
     assert result["curv/grad"] == pytest.approx(float(g @ hessian @ g / (g @ g)), rel=error)
@@ -88,7 +88,7 @@ def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) 
 
 def test_layer_interaction_matches_dense_hessian() -> None:
     context, hessian = build_context(), dense_hessian()
-    result, u = measure_blocks(context).scalars, context.change
+    result, u = measure_blocks(context).scalars, context.weight_delta
     parts = {name: context.layout.masked(u, names) for name, names in by_layer(context.layout).items()}
     within = {name: float(part @ hessian @ part) for name, part in parts.items()}
     for name, value in within.items():
@@ -100,7 +100,7 @@ def test_layer_interaction_matches_dense_hessian() -> None:
 
 def test_short_line_probe_matches_gradient_and_hessian() -> None:
     context, hessian = build_context(length=1e-3), dense_hessian()
-    result, g, u = measure_line(context).scalars, context.snapshot.gradient, context.change
+    result, g, u = measure_line(context).scalars, context.snapshot.gradient, context.weight_delta
     assert result["line/slope"] == pytest.approx(float(g @ u), rel=1e-5)
     assert result["line/curvature"] == pytest.approx(float(u @ hessian @ u), rel=1e-2)
 
@@ -140,7 +140,7 @@ def run_with_stops(statistic: Statistic, context: UpdateContext) -> StatisticRes
         if next(polls) % 4 == 3:
             raise Stopped
 
-    stopped = replace(context, before_product=stop, partial_result=PartialResult())
+    stopped = replace(context, before_hvp=stop, partial_result=PartialResult())
     while True:
         try:
             result = statistic(stopped)
@@ -218,7 +218,7 @@ def test_singular_values_are_averaged_over_layers() -> None:
 def test_bank_singular_values_cover_only_used_matrices() -> None:
     context, model = build_context(), tiny_speedrun()
     random = torch.randn(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
-    snapshot = replace(context.snapshot, weights=random, gradient=random, change=random)
+    snapshot = replace(context.snapshot, weights=random, gradient=random, weight_delta=random)
     result = measure_singular_values(
         replace(context, model=model, objective=Objective(model, ragged_set()), snapshot=snapshot)
     )

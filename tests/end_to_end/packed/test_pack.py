@@ -14,7 +14,7 @@ import torch
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError, TrainingError
-from llama_c4.config.packed_runs import pack_config, pack_key
+from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
 from llama_c4.run.packed_runs import PackedRun, run_pack
 from llama_c4.run.train import run_training
 from llama_c4.runtime.compilation import CompilationError
@@ -255,8 +255,8 @@ def test_incompatible_runs_cannot_be_packed(micro_cache: Path, tmp_path: Path) -
         ["training.total_tokens=2240"],
     ):
         other = job("b", micro_cache, tmp_path, LANES["b"], *overrides).config
-        assert pack_key(base) != pack_key(other), overrides
+        assert compute_pack_key(base) != compute_pack_key(other), overrides
         with pytest.raises(ValueError, match="cannot be packed"):
-            pack_config([base, other])
+            build_pack_config([base, other])
     packed = job("c", micro_cache, tmp_path, ["topology=identity", "training.checkpoint_every_epochs=2"]).config
-    assert pack_key(packed) is None
+    assert compute_pack_key(packed) is None

@@ -5,7 +5,7 @@ from pathlib import Path
 import torch
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.identity import recipe_identity, run_label
+from llama_c4.config.identity import build_run_label, recipe_identity
 from llama_c4.run.build import build_run_model, build_training_stream
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
@@ -32,5 +32,5 @@ def test_data_order_can_have_a_separate_seed(micro_cache: Path, tmp_path: Path) 
 def test_data_seed_changes_label_and_identity_only_if_set(micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*micro_overrides(micro_cache, tmp_path), "runtime.seed=1"]
     plain, separate = compose_config(overrides), compose_config([*overrides, "runtime.data_seed=2"])
-    assert "-s1-" in run_label(plain) and "-s1d2-" in run_label(separate)
+    assert "-s1-" in build_run_label(plain) and "-s1d2-" in build_run_label(separate)
     assert recipe_identity(plain) != recipe_identity(separate)

@@ -19,7 +19,7 @@ from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.resources import ALIASES, build_resources, dump_layer, merge_layers, read_layer
 from llama_c4.launch.settings.schema import FIELDS, warn_about_idle_gpus
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.slurm.requeue import count_timeout
+from llama_c4.launch.slurm.requeue import record_timeout_and_check_limit
 from llama_c4.launch.slurm.sbatch import build_arguments, build_options
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.lab_files import LAB_FILES, OVERRIDES, lab, write_config
@@ -226,7 +226,9 @@ def test_max_num_timeout_counts_only_timeouts(fake):
     exceeded = []
     for minutes, preempted in [(0, "None"), (58, "None"), (10, "None"), (58, "2026-01-01T00:00:00"), (57, "None")]:
         fake.says("scontrol", f"JobId=1 RunTime=00:{minutes:02d}:00 TimeLimit=01:00:00 PreemptTime={preempted}")
-        exceeded.append("max_num_timeout=1" in count_timeout(begin(Path("sweep"), "a", 0, job="1"), "1"))
+        exceeded.append(
+            "max_num_timeout=1" in record_timeout_and_check_limit(begin(Path("sweep"), "a", 0, job="1"), "1")
+        )
     assert exceeded == [False, False, False, False, True]
 
 

@@ -139,7 +139,9 @@ def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: 
 def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) -> None:
     stages = [stage_of("a", 2, "note")]
     make_folders(folder, "a")
-    record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", code=""))  # may be queued
+    record_submitting(
+        folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", source_hash="")
+    )  # may be queued
     fake.fails("squeue", "Socket timed out")
     with pytest.raises(TrainingError, match="squeue --noheader failed: Socket timed out"):
         SlurmCluster().submit(folder, stages)
@@ -190,7 +192,7 @@ def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: 
 def test_an_unconfirmed_submission_is_adopted(fake: FakeSlurm, folder: Path) -> None:
     stages = [stage_of("a", 2, "note")]
     make_folders(folder, "a")
-    record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", code=""))
+    record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", source_hash=""))
     fake.says("squeue", row(folder, "77_0", "RUNNING") + row(folder, "77_1", "PENDING", "Resources"))
     SlurmCluster().submit(folder, stages)
     assert fake.scripts() == [] and [(s.step, s.job) for s in read_manifest(folder)] == [("submitted", "77")]

@@ -37,7 +37,7 @@ JOBS = {"20m": 6, "50m": 4, "90m": 2}
 def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinition, tmp_path: Path) -> None:
     history = {(P50M, 1): [1e5, 9e9, 2e5], (P20M, 4): [1.0]}
     forecast = forecast_stages(
-        JOBS, compose_candidates(published, tmp_path), given={"20m": 1e6}, history=history, device="cuda"
+        JOBS, compose_candidates(published, tmp_path), user_rates={"20m": 1e6}, history=history, device="cuda"
     )
     assert [f.num_jobs for f in forecast] == [6, 4, 2]
     assert forecast[0].targets == 398_507 * 1024  # 20 targets a parameter, in whole blocks
@@ -50,10 +50,10 @@ def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinit
 
 def test_a_stage_rate_overrides_the_global_rate(published: CampaignDefinition, tmp_path: Path) -> None:
     runs = compose_candidates(published, tmp_path)
-    forecast = forecast_stages(JOBS, runs, given={"": 5.0, "90m": 7.0}, history={}, device="cuda")
+    forecast = forecast_stages(JOBS, runs, user_rates={"": 5.0, "90m": 7.0}, history={}, device="cuda")
     assert [f.rate for f in forecast] == [5.0, 5.0, 7.0]
     with pytest.raises(ConfigError, match=r"--rate 20M=.*20m, 50m, 90m"):
-        forecast_stages(JOBS, runs, given={"20M": 5.0}, history={}, device="cuda")
+        forecast_stages(JOBS, runs, user_rates={"20M": 5.0}, history={}, device="cuda")
 
 
 def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_memory_is_the_estimate_for_the_device_of_the_jobs(published: CampaignDe
     runs = compose_candidates(published, tmp_path)
     model = runs["90m"][0].config.model
     for device, precision, loss in (("cuda", "bfloat16", "chunked"), ("cpu", "float32", "chunked")):
-        forecast = forecast_stages(JOBS, runs, given={}, history={}, device=device)[2]  # type: ignore[arg-type]
+        forecast = forecast_stages(JOBS, runs, user_rates={}, history={}, device=device)[2]  # type: ignore[arg-type]
         expected = estimate_memory_bytes(
             model,
             micro_batch_size=32,

@@ -86,9 +86,9 @@ def test_a_killed_trial_counts_as_not_fitting(tmp_path: Path) -> None:
 
 
 def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> None:
-    from llama_c4.config.packed_runs import pack_config
+    from llama_c4.config.packed_runs import build_pack_config
 
-    config = pack_config([job.config for job in jobs(tmp_path, *SIX[:2])])
+    config = build_pack_config([job.config for job in jobs(tmp_path, *SIX[:2])])
     expected, measured = estimate_memory_fraction(config), measure_memory_fraction(config)
     assert expected is not None and measured is not None
     assert 0 < expected < measured < 0.2, "libraries alone take more than this model"

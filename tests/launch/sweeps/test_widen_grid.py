@@ -106,7 +106,7 @@ def test_a_sweep_file_can_set_widen_and_the_command_line_overrides_it(tmp_path: 
     file.write_text("# @package _global_\nwiden: 2\nhydra:\n  sweeper:\n    params:\n      optim.lr: 0.002,0.004\n")
     overrides = ["--config-dir=my", "sweep=grid"]
     widening = read_sweep(overrides).widening
-    assert widening is not None and (widening.key, widening.times) == ("optim.lr", 2)
+    assert widening is not None and (widening.key, widening.max_extensions) == ("optim.lr", 2)
     assert read_sweep([*overrides, "widen=0"]).widening is None
     train = Valley(0.008)
     assert run_sweep(overrides, train=train) == 0

@@ -11,7 +11,7 @@ import pytest
 
 from llama_c4.campaign.candidates import adapt_to_campaign
 from llama_c4.config.compose import compose_config, to_yaml
-from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.metrics.wandb.environment import read_tags, read_variable
@@ -89,7 +89,7 @@ def test_commands_for_runs_of_earlier_releases_omit_their_wandb_defaults():
 
 def test_python_call_is_not_standalone_inside_a_multirun_or_wandb_run(monkeypatch):
     assert is_standalone_call()
-    with current_config(compose_hydra(["hydra.mode=MULTIRUN"])):
+    with use_as_hydra_config(compose_hydra(["hydra.mode=MULTIRUN"])):
         assert not is_standalone_call()
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(run=object()))
     assert not is_standalone_call()

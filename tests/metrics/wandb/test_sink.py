@@ -284,7 +284,7 @@ def test_rebuild_creates_a_complete_run_from_the_records(finished: Path) -> None
 CORRUPTIONS: dict[str, tuple[Callable[[Path], object], str]] = {
     "no records": (lambda run: (run / "metrics.jsonl").unlink(), r"metrics\.jsonl: cannot be read"),
     "a corrupt line": (lambda run: (run / "metrics.jsonl").write_text("{}\nx\n"), r"metrics\.jsonl, line 2"),
-    "no status": (lambda run: (run / "status.json").unlink(), r"status\.json: has no run_id"),
+    "no status": (lambda run: (run / "status.json").unlink(), r"status\.json has no run_id"),
 }
 
 

@@ -37,9 +37,11 @@ def test_run_without_measurements_has_no_dynamics_figures(tmp_path: Path, run: R
 @pytest.mark.parametrize("plot", DYNAMICS_PLOTS, ids=lambda plot: plot.name)
 def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path, run: RunSummary, plot: Plot) -> None:
     styles = [series.style_index for series in plot.build_series(build_lines([run]))]
-    assert styles == sorted(set(styles)) and [style for style, _ in plot.legend_entries(build_lines([run]))] == styles
+    assert (
+        styles == sorted(set(styles)) and [style for style, _ in plot.list_legend_entries(build_lines([run]))] == styles
+    )
     other = load_dynamics(read_run(write_run(tmp_path, "plain")))
-    assert plot.legend_entries(build_lines([other, run])) == [(1, "full-batch")]
+    assert plot.list_legend_entries(build_lines([other, run])) == [(1, "full-batch")]
     assert {series.style_index for series in plot.build_series(build_lines([other, run]))} == {1}
     assert render_figure_file(plot, [run], "png").startswith(b"\x89PNG") and f">{plot.x_label}</text>" in render_svg(
         plot, [run, other], NARROW
@@ -48,7 +50,7 @@ def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path
 
 def test_line_probes_are_subsampled_for_one_run_and_latest_only_for_several(run: RunSummary) -> None:
     plot = BY_NAME["line_probe"]
-    assert [name for _, name in plot.legend_entries(build_lines([run]))] == [
+    assert [name for _, name in plot.list_legend_entries(build_lines([run]))] == [
         f"update {k}" for k in (1, 31, 61, 81, 111)
     ]
     latest = plot.build_series(build_lines([run, run]))
@@ -77,7 +79,7 @@ def test_online_and_posthoc_densities_share_a_figure(run: RunSummary) -> None:
     grid = np.linspace(-1, 1, 5)
     arrays = {"spectrum/grid": grid, "spectrum/density": np.exp(-(grid**2))}
     np.savez(run.path / "dynamics" / "arrays" / "update_00000115.npz", **arrays)
-    keys = BY_NAME["density"].legend_entries(build_lines([load_dynamics(read_run(run.path))]))
+    keys = BY_NAME["density"].list_legend_entries(build_lines([load_dynamics(read_run(run.path))]))
     assert [name for _, name in keys] == ["update 115", "update 60", "update 120"]
 
 

@@ -53,21 +53,21 @@ def test_values_that_are_not_finite_are_marked_on_log_axes(
 ) -> None:
     run = read(tmp_path, loss)
     assert CROSS in render_svg(plot, [run], WIDE)
-    assert ("x", "NaN or infinite") in plot.undrawable_marks(build_lines([run]))
+    assert ("x", "NaN or infinite") in plot.list_undrawable_marks(build_lines([run]))
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_healthy_run_has_no_nonfinite_marker(tmp_path: Path, plot: Plot) -> None:
     run = read(tmp_path, healthy)
     assert CROSS not in render_svg(plot, [run], WIDE)
-    assert plot.undrawable_marks(build_lines([run])) == []
+    assert plot.list_undrawable_marks(build_lines([run])) == []
 
 
 def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=2, state="interrupted")
     record = json.loads((folder / "metrics.jsonl").read_text().splitlines()[0]) | {"grad_norm": 0.0}
     (folder / "metrics.jsonl").write_text(json.dumps(record) + "\n")
-    assert BY_NAME["grad_norm"].undrawable_marks(build_lines([read_run(folder)])) == [("v", "zero or negative")]
+    assert BY_NAME["grad_norm"].list_undrawable_marks(build_lines([read_run(folder)])) == [("v", "zero or negative")]
     assert render_svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE)
 
 
@@ -168,10 +168,10 @@ def test_shortened_names_stay_distinct_and_fit(names: list[str], shown: list[str
 
 def test_legend_explains_the_loss_markers(tmp_path: Path) -> None:
     marker_labels = [
-        layer.marker_label for layer in BY_NAME["loss"].marker_layers(build_lines([read(tmp_path, healthy)]))
+        layer.marker_label for layer in BY_NAME["loss"].list_marker_layers(build_lines([read(tmp_path, healthy)]))
     ]
     assert marker_labels == ["validation subset", "full validation split"]
-    assert BY_NAME["lr"].marker_layers(build_lines([read_run(tmp_path / "run")])) == []
+    assert BY_NAME["lr"].list_marker_layers(build_lines([read_run(tmp_path / "run")])) == []
 
 
 # --- files for papers -------------------------------------------------------------------------------------------------
