@@ -218,7 +218,7 @@ def test_singular_values_are_averaged_over_layers() -> None:
 def test_bank_singular_values_cover_only_used_matrices() -> None:
     context, model = build_context(), tiny_speedrun()
     random = torch.randn(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
-    snapshot = replace(context.snapshot, weights=random, gradient=random, weight_delta=random)
+    snapshot = replace(context.snapshot, weights=random, gradient=random, change=random)
     result = measure_singular_values(
         replace(context, model=model, objective=Objective(model, ragged_set()), snapshot=snapshot)
     )
