@@ -162,7 +162,7 @@ def test_exhausted_corpus_error_suggests_a_budget_that_fits(data: C4FilesConfig)
     error = find_capacity_error(cache, data, needed_blocks=10_000, context_length=T)
     assert error is not None
     assert f" {cache.train.num_tokens} training tokens" in error
-    assert "exhausted" in error
+    assert "corpus is exhausted" in error
     assert f"training.total_tokens={stream_capacity(data, cache) * T}" in error
     assert "llama-c4 prepare" not in error
 

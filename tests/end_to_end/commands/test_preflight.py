@@ -21,8 +21,9 @@ def test_valid_run_prints_its_estimate_and_writes_nothing(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["preflight", *micro, "--rate", "224"]) == 0
-    assert capsys.readouterr().out.splitlines()[1].split()[:8] == ["run", "1", "3.6k", "2.2k", "224", "10", "s", "10"]
-    assert not list(tmp_path.iterdir())
+    output = capsys.readouterr().out
+    assert output.splitlines()[1].split()[:8] == ["run", "1", "3.6k", "2.2k", "224", "10", "s", "10"]
+    assert "checks passed" in output and not list(tmp_path.iterdir())
 
 
 def test_all_errors_are_reported_together(

@@ -198,7 +198,7 @@ def test_resuming_with_a_different_recipe_is_rejected(
         overrides = [override for override in overrides if not override.startswith("topology")]
     assert train_main([*overrides, *changes]) == 2
     stderr = capsys.readouterr().err
-    assert difference in stderr and "recipe" in stderr and "Traceback" not in stderr, stderr
+    assert difference in stderr and "different recipe" in stderr and "Traceback" not in stderr, stderr
     assert read_files(tmp_path / "runs" / "micro") == before
 
 

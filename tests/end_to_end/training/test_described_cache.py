@@ -75,7 +75,7 @@ def test_prepare_detects_changed_files(texts: Path, capsys: pytest.CaptureFixtur
     (texts / "05.txt").write_text(original.replace("people", "purple", 1))  # of the same size
     assert main(command) == 2
     stderr = capsys.readouterr().err
-    assert "train files: 05.txt" in stderr and "changed" in stderr and "06.txt" not in stderr
+    assert "train files: 05.txt" in stderr and "changed after" in stderr and "06.txt" not in stderr
     (texts / "05.txt").write_text(original)
     assert main(command) == 0
     with (texts / "07.txt").open("a") as file:

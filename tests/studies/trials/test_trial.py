@@ -246,7 +246,7 @@ def test_a_change_that_diverged_is_dropped(baseline, write, capsys, tmp_path):
     write_run(tmp_path / "wild", "wild-42", loss=always_nan)
     assert run_trial(capsys, baseline, tmp_path / "wild", code=12) == f"drop: {tmp_path / 'wild'} diverged\n"
     assert "| drop |" in run_trial(capsys, baseline, tmp_path / "wild", "--format", "markdown", code=12)
-    assert "diverged" in run_trial(capsys, tmp_path / "wild", baseline, code=2)
+    assert "baseline run diverged" in run_trial(capsys, tmp_path / "wild", baseline, code=2)
 
 
 def test_stopped_run_is_resumed_first(baseline, capsys, tmp_path):
