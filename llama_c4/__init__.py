@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __version__ = "0.4.0"
 __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
 
-_MODULES = {
+_MODULE_BY_EXPORT = {
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
     "compose": "llama_c4.api.config",
@@ -31,7 +31,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _MODULES:
+    if name not in _MODULE_BY_EXPORT:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from llama_c4.runtime.platform_check import exit_on_windows
 
@@ -40,7 +40,7 @@ def __getattr__(name: str) -> Any:
     from llama_c4.runtime.torch_import import defer_interrupts
 
     with library_call(), defer_interrupts():
-        globals()[name] = value = getattr(import_module(_MODULES[name]), name)
+        globals()[name] = value = getattr(import_module(_MODULE_BY_EXPORT[name]), name)
     return value
 
 

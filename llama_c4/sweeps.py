@@ -4,6 +4,6 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 
 # See conf.py.
-_FOLDER = Path(__file__).resolve().parents[1] / "sweeps"
-__path__ = [str(_FOLDER)]
-__spec__ = spec_from_file_location(__name__, _FOLDER / "__init__.py")  # type: ignore[assignment]
+_SWEEPS_DIR = Path(__file__).resolve().parents[1] / "sweeps"
+__path__ = [str(_SWEEPS_DIR)]
+__spec__ = spec_from_file_location(__name__, _SWEEPS_DIR / "__init__.py")  # type: ignore[assignment]

@@ -50,7 +50,7 @@ from llama_c4.model.language_model import LanguageModel
 
 NORM_TOLERANCE = 1e-2
 """The search for the generalized sharpness stops when a step's relative improvement falls below this value."""
-HALVES = ("even", "odd")
+PROBE_SET_HALVES = ("even", "odd")
 DIAGNOSTIC_KEYS = ("_residual", "_converged", "asymmetry")
 """Substrings that mark convergence diagnostics, which get no split-half error."""
 
@@ -80,7 +80,7 @@ class CurvatureStudy:
     ) -> None:
         self._model, self._threshold, self._config, self._progress = model, threshold, config, progress
         self._hessian_class = hessian
-        self._probe_sets = dict(zip(("whole", *HALVES), (probe_set, *probe_set.halves()), strict=True))
+        self._probe_sets = dict(zip(("whole", *PROBE_SET_HALVES), (probe_set, *probe_set.halves()), strict=True))
         self._layout = Objective(model, probe_set).layout
         names = ("probe_sequences", "eigenvalues", "tolerance", "max_products", "density_samples", "density_steps")
         self.settings: Mapping[str, Any] = {
@@ -131,9 +131,11 @@ class CurvatureStudy:
         }
         arrays = {}
         for name, result in results.items():
-            if name.endswith(HALVES):
+            if name.endswith(PROBE_SET_HALVES):
                 continue
-            halves = [results[name.replace("whole", half)] if name.endswith("whole") else {} for half in HALVES]
+            halves = [
+                results[name.replace("whole", half)] if name.endswith("whole") else {} for half in PROBE_SET_HALVES
+            ]
             for key, value in result.items():
                 if isinstance(value, list):
                     arrays[key] = np.array(value)

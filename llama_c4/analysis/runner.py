@@ -154,7 +154,7 @@ def open_analysis(
         checkpoint=stored.path,
         model=model,
         hessian=config.dynamics.hessian,
-        studies=[study for measure in settings.measures for study in STUDIES[measure](inputs)],
+        studies=[study for measure in settings.measures for study in STUDY_BUILDERS[measure](inputs)],
         metadata={
             "state": stored.path.name,
             "update": analyzed.update,
@@ -289,7 +289,7 @@ def _build_progress() -> MeasurementProgress:
     return MeasurementProgress(lambda text: logger.info(f"  {text}"))
 
 
-STUDIES: dict[str, Callable[[_StudyInputs], list[Study]]] = {
+STUDY_BUILDERS: dict[str, Callable[[_StudyInputs], list[Study]]] = {
     "curvature": _build_curvature_studies,
     "alignment": _build_alignment_studies,
     "line": _build_line_studies,

@@ -38,7 +38,7 @@ def _step_ours(parameters: list[nn.Parameter], optimizer: torch.optim.Optimizer)
     step_with_scaled_gradients(optimizer, gradients, compute_clip_scale(gradient_norm(gradients), GRAD_CLIP))
 
 
-STEPS: dict[str, Callable[[list[nn.Parameter], torch.optim.Optimizer], None]] = {
+STEP_FUNCTIONS: dict[str, Callable[[list[nn.Parameter], torch.optim.Optimizer], None]] = {
     "torch": _step_torch,
     "ours": _step_ours,
 }
@@ -55,7 +55,7 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
         for p, g in zip(parameters, gradients, strict=True):
             p.grad = g.clone()
         start = time.process_time()
-        STEPS[name](parameters, optimizer)
+        STEP_FUNCTIONS[name](parameters, optimizer)
         seconds = time.process_time() - start
         return seconds, sum(float(p.detach().double().square().sum()) for p in parameters) ** 0.5
 
@@ -65,7 +65,7 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
     options = build_benchmark_parser(__doc__, model="20m", threads=1, rounds=50, warmup=5).parse_args(args)
-    results = run_interleaved({name: partial(_measure, name, options) for name in STEPS})
+    results = run_interleaved({name: partial(_measure, name, options) for name in STEP_FUNCTIONS})
     columns = {
         "ms/step": lambda row: f"{1000 * median(row['seconds']):.2f}",
         "time vs torch": lambda row: format_ratio(row, results["torch"]),

@@ -27,7 +27,7 @@ from llama_c4.run.estimate import build_run_plan
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 
-PLAIN = "forward-backward"
+BASELINE_NAME = "forward-backward"
 
 
 def measure(options: argparse.Namespace) -> dict[str, Result]:
@@ -51,7 +51,7 @@ def measure(options: argparse.Namespace) -> dict[str, Result]:
         process(batch)
         return time.process_time() - start
 
-    candidates = {PLAIN: partial(time_micro_batch, plain, torch.Generator().manual_seed(0))}
+    candidates = {BASELINE_NAME: partial(time_micro_batch, plain, torch.Generator().manual_seed(0))}
     for name in options.accumulators:
         engine_config, _ = set_up_cpu_run(options, *overrides, f"trainer.accumulator={name}")
         plan = build_run_plan(engine_config)
@@ -67,7 +67,7 @@ def measure(options: argparse.Namespace) -> dict[str, Result]:
             "status": "measured",
             "seconds": samples,
             # CPU seconds to add one gradient to the accumulator.
-            "adding": None if name == PLAIN else time_accumulator_add(gradients, name),
+            "adding": None if name == BASELINE_NAME else time_accumulator_add(gradients, name),
         }
         for name, samples in seconds.items()
     }
@@ -100,7 +100,7 @@ def main(args: Sequence[str] | None = None) -> None:
     parser.add_argument("--accumulators", type=_parse_accumulators, default=list(ACCUMULATORS), metavar="NAME,…")
     options = parser.parse_args(args)
     results = measure(options)
-    plain = results[PLAIN]["seconds"]
+    plain = results[BASELINE_NAME]["seconds"]
     columns = {
         "s/micro-batch": lambda row: f"{median(row['seconds']):.3f}",
         "overhead": lambda row: f"{100 * (median_ratio(row['seconds'], plain) - 1):.1f}%",

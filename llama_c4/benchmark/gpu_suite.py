@@ -42,15 +42,19 @@ logger = get_logger(__name__)
 
 FULL_PROTOCOL = TimingProtocol(warmup=20, windows=3, updates=50, use_real_data=False, limit_seconds=180)
 TRIAL_PROTOCOL = TimingProtocol(warmup=2, windows=1, updates=1, use_real_data=False, limit_seconds=180)
-ACCUMULATION = {"model.context_length": 512, "training.batch_tokens": 11 * 4 * 512, "training.micro_batch_size": 4}
-PACKED: dict[str, str | int] = {"topology": "packed4_awc", "training.batch_tokens": 128 * 1024}
+ACCUMULATION_OVERRIDES = {
+    "model.context_length": 512,
+    "training.batch_tokens": 11 * 4 * 512,
+    "training.micro_batch_size": 4,
+}
+PACKED_OVERRIDES: dict[str, str | int] = {"topology": "packed4_awc", "training.batch_tokens": 128 * 1024}
 RUNS: Mapping[str, Mapping[str, str | int]] = {
     "20m": {"training.batch_tokens": 128 * 1024, "training.micro_batch_size": 128},
-    "packed-4": {**PACKED, "training.micro_batch_size": 32},
-    "accumulation-graph": {**ACCUMULATION, "runtime.cuda_graph": "true"},
-    "accumulation": {**ACCUMULATION, "runtime.cuda_graph": "false"},
+    "packed-4": {**PACKED_OVERRIDES, "training.micro_batch_size": 32},
+    "accumulation-graph": {**ACCUMULATION_OVERRIDES, "runtime.cuda_graph": "true"},
+    "accumulation": {**ACCUMULATION_OVERRIDES, "runtime.cuda_graph": "false"},
     "90m": {"model": "90m", "training.batch_tokens": 32 * 1024, "training.micro_batch_size": 32},
-    "packed-8": {**PACKED, "topology.num_workers": 8, "training.micro_batch_size": 16},
+    "packed-8": {**PACKED_OVERRIDES, "topology.num_workers": 8, "training.micro_batch_size": 16},
 }
 """Overrides of each run, on top of the defaults in `build_run_overrides`. The most important runs come first."""
 COMMANDS = {
@@ -64,7 +68,7 @@ TRIAL_ARGS = {
     "parity": "--skip compiled runtime.device=cpu runtime.threads=1",
     "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
-STEPS = ("parity", *RUNS, "output-head", "tuner")
+SUITE_STEPS = ("parity", *RUNS, "output-head", "tuner")
 Results = Mapping[str, Result]
 
 
@@ -186,7 +190,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     """Run the steps in order, saving each result before the next step starts.
 
     Args:
-        names: Steps to run, from `STEPS`.
+        names: Steps to run, from `SUITE_STEPS`.
         records: File to append the results to. The page is written to a new folder next to it.
         budget_minutes: Total time limit. Steps that would start after it are recorded as timed out.
         is_trial: Use a tiny model on the CPU.
@@ -273,7 +277,9 @@ def _format_machine(environment: Mapping[str, Any]) -> str:
 def main() -> None:
     """Run the suite and print the page."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", nargs="+", choices=STEPS, default=STEPS, metavar="RUN", help=", ".join(STEPS))
+    parser.add_argument(
+        "--runs", nargs="+", choices=SUITE_STEPS, default=SUITE_STEPS, metavar="RUN", help=", ".join(SUITE_STEPS)
+    )
     parser.add_argument("--records", type=Path, default=RECORDS, metavar="FILE", help=f"default: {RECORDS}")
     parser.add_argument("--budget-minutes", type=float, default=9.5, metavar="M", help="limit the total time")
     parser.add_argument("--trial", action="store_true", help="run a smoke test with a tiny model on the CPU")

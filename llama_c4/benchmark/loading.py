@@ -3,7 +3,7 @@
 Prepares a cache of 97,656 blocks (sequences) of 1,024 tokens (200 MB), and the same tokens in each other loader's
 format. Every loader yields shuffled epochs of int64 batches of 32 blocks. Each epoch runs in a new process with one
 torch thread, and the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed
-first epoch checks that each loader yields every block exactly once, and warms the page cache.
+first epoch checks that each loader yields every sequence exactly once, and warms the page cache.
 
 The table shows millions of tokens per second of CPU time (of the whole process tree, which is insensitive to other
 load) and of wall time, as medians over the rounds. "our speedup" compares the first candidate (llama_c4 by default)
@@ -90,7 +90,7 @@ def write_tokens(blocks: Blocks, *, shard_tokens: int) -> None:
     cache.train.read(0, size).astype("<u2", copy=False).tofile(blocks.folder / "tokens.bin")
 
 
-def _ours(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
+def _iter_llama_c4(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
     stream = open_group_stream(
         TokenCache.open(blocks.folder / "cache"),
         context_length=blocks.context_length,
@@ -205,8 +205,8 @@ class Loader:
 
 
 LOADERS = {
-    "llama_c4": Loader(partial(_ours, prefetch=True)),
-    "llama_c4, no prefetch": Loader(partial(_ours, prefetch=False)),
+    "llama_c4": Loader(partial(_iter_llama_c4, prefetch=True)),
+    "llama_c4, no prefetch": Loader(partial(_iter_llama_c4, prefetch=False)),
     "numpy memmap": Loader(_memmap),
     "memmap, DataLoader, 2 workers": Loader(_memmap_with_workers),
     "datasets (Arrow), own loop": Loader(_arrow, _write_arrow, "datasets"),
@@ -270,11 +270,11 @@ def measure(blocks: Blocks, *, names: Sequence[str], rounds: int, packages: str)
 
 
 def check_checksums(checked: Mapping[str, Result], expected: list[int]) -> None:
-    """Raise SystemExit if a loader did not yield every block exactly once."""
+    """Raise SystemExit if a loader did not yield every sequence exactly once."""
     for name, result in checked.items():
         if result.get("sums", expected) != expected:
             raise SystemExit(
-                f"{name} did not yield every block exactly once: checksums {result['sums']}, expected {expected}"
+                f"{name} did not yield every sequence exactly once: checksums {result['sums']}, expected {expected}"
             )
 
 

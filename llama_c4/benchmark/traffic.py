@@ -35,9 +35,9 @@ from llama_c4.training_plan import Update
 
 WARMUP_UPDATES = 2
 """Updates before the counted one, so that compilation is finished and the optimizer state exists."""
-GATHERS = ("aten::embedding", "aten::gather", "aten::index", "aten::index_select")
+GATHER_OPS = ("aten::embedding", "aten::gather", "aten::index", "aten::index_select")
 """Operators that read only as much of their first operand as they write."""
-OVERWRITES = ("aten::copy_", "aten::fill_", "aten::zero_")
+OVERWRITE_OPS = ("aten::copy_", "aten::fill_", "aten::zero_")
 """Operators that write their first operand without reading it."""
 
 
@@ -129,7 +129,7 @@ def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], o
         size = sum(map(_count_bytes, tensors))
         is_mutated = argument.alias_info is not None and argument.alias_info.is_write
         written += is_mutated * size
-        read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITES) else size
+        read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITE_OPS) else size
     input_storages = {tensor.untyped_storage().data_ptr() for tensor in _list_tensors((args, kwargs))}
     new_outputs = [
         tensor for tensor in _list_tensors(output) if tensor.untyped_storage().data_ptr() not in input_storages
@@ -137,7 +137,7 @@ def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], o
     if not new_outputs and not written:
         return 0
     written += sum(map(_count_bytes, new_outputs))
-    if schema.name in GATHERS:
+    if schema.name in GATHER_OPS:
         read -= max(0, _count_bytes(args[0]) - written)
     return read + written
 

@@ -30,7 +30,7 @@ from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
 logger = get_logger(__name__)
 
-OUTPUTS = Path("outputs")
+OUTPUTS_DIR = Path("outputs")
 
 
 def run_campaign(
@@ -41,7 +41,7 @@ def run_campaign(
     rates: Sequence[str],
     dry_run: bool,
     overrides: Sequence[str] = (),
-    outputs: Path = OUTPUTS,
+    outputs: Path = OUTPUTS_DIR,
 ) -> int:
     """Submit or resume a campaign. With a local launcher, wait until its jobs have ended.
 

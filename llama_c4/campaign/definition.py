@@ -24,7 +24,7 @@ from llama_c4.config.validation.sweep_limit import check_sweep_size
 from llama_c4.config.yaml_io import read_tree
 
 _FILE_HINT = "see sweeps/campaign_demo.yaml for an example"
-_RESOURCES = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
+_RESOURCES_KEY_PATTERN = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
 
 
 def open_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> CampaignDefinition:
@@ -97,7 +97,7 @@ def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) ->
     # Ignore config directories: a new one may just add a launcher file, and the caller compares the composed runs.
     for settings in (old, new):
         settings["overrides"] = split_config_dirs(settings.get("overrides", []))[1]
-    keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES.match(key))
+    keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES_KEY_PATTERN.match(key))
     changed = [key for key in keys if old.get(key) != new.get(key)]
     lines = [f"{key}: {_format_value(old, key)} → {_format_value(new, key)}" for key in changed]
     if not lines and list(stored.stages) != list(current.stages):

@@ -56,7 +56,7 @@ def open_campaign(folder: Path) -> Campaign:
     """
     if not (folder / DEFINITION).is_file():
         raise CheckpointError(
-            f"{folder}: not a campaign folder ({DEFINITION} is missing). Pass the folder that `llama-c4 campaign` "
+            f"{folder} is not a campaign folder ({DEFINITION} is missing). Pass the folder that `llama-c4 campaign` "
             "printed, or run that command again if it was interrupted."
         )
     return Campaign(folder, load_definition(folder / DEFINITION), str(read_json(folder / CLUSTER)["on"]))
@@ -78,7 +78,7 @@ def set_up_campaign(
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise CheckpointError(f"{folder}: cannot be created ({error.strerror}). Choose another --folder.") from error
+        raise CheckpointError(f"{folder} cannot be created ({error.strerror}). Choose another --folder.") from error
     with FolderLock(folder):
         if (folder / DEFINITION).exists():
             _check_same_campaign(definition, candidates, folder, on=on)
@@ -157,7 +157,7 @@ def _check_usable(folder: Path) -> None:
     names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
     if names and not names & {DEFINITION, LOCK_FILE}:
         listing = ", ".join(sorted(names)[:5])
-        raise CheckpointError(f"{folder}: not empty ({listing}) and not a campaign folder. Choose another --folder.")
+        raise CheckpointError(f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder.")
 
 
 def _check_same_campaign(

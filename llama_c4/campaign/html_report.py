@@ -36,7 +36,7 @@ from llama_c4.studies.run_table import sort_by_rank
 
 LR = "optim.lr"
 LOSS_EXPLANATION = (
-    "Recipes are ranked by the loss on the full validation split after the last update. The best subset loss is the "
+    "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
     "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
     "compared with each other."
 )
@@ -137,7 +137,7 @@ def _render_ranking(stage: StageResult, significance: StageSignificance) -> Mark
     keys = list(stage.ranking[0].recipe)
     headings = [element("th.number", "rank"), *(element("th", key) for key in keys), element("th.number", "loss")]
     headings += [element("th", "may be the best"), element("th.number", "Δ loss")]
-    headings += [element("th.number", "best subset loss"), element("th", "promoted"), element("th", "remarks")]
+    headings += [element("th.number", "min subset loss"), element("th", "promoted"), element("th", "remarks")]
     rows = [_render_row(stage, entry, significance.find_estimate(entry.recipe), keys) for entry in stage.ranking]
     return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
 

@@ -1,6 +1,7 @@
 """The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file.
 
-A recipe is one hyperparameter combination, and a race is a stage that eliminates recipes as it adds seeds.
+Within a campaign, a recipe is given by the values of the swept settings. A race is a stage that eliminates recipes as
+it adds seeds.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def format_status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageRe
     for status in statuses:
         states.setdefault(status.stage, Counter())[status.state] += 1
     summary = [(stage, ", ".join(f"{n} {state}" for state, n in counts.items())) for stage, counts in states.items()]
-    rows = [("stage", "slot", "state", "attempts", "job", "done", "loss", "run", "reason")]
+    rows = [("stage", "index", "state", "attempts", "job id", "done", "loss", "run", "reason")]
     for status in statuses:
         rows.append(
             (
@@ -82,7 +83,7 @@ def format_rankings(stages: Sequence[StageResult]) -> str:
 
 
 def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -> str:
-    rows = [("rank", "loss", "best subset", "recipe", "")]
+    rows = [("rank", "loss", "min subset loss", "recipe", "")]
     for entry in stage.ranking:
         rank = "–" if entry.rank is None else str(entry.rank)
         promoted = "promoted" if is_promoted(entry.recipe, stage) else ""

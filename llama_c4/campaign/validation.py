@@ -21,7 +21,7 @@ from llama_c4.run.hydra.settings import is_job_setting
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
-_LEAVES = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
+_FIELDS_BY_KEY = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
 """Key, without the prefix `stages.NAME.` → its schema. Keys that exist at both levels have the same type."""
 _MISSING_HINTS = {
     "name": "Set name: NAME.",
@@ -42,7 +42,7 @@ def format_schema_error(error: Any) -> str:
         return f"{key}: unknown key. {f'Did you mean {similar[0]}?' if similar else 'Remove it.'}"
     if kind in ("dataclass_type", "dict_type"):
         return f"{key}={value}: expected KEY: VALUE pairs."
-    if leaf := _LEAVES.get(".".join(path[2:] if path[0] == "stages" else path)):
+    if leaf := _FIELDS_BY_KEY.get(".".join(path[2:] if path[0] == "stages" else path)):
         return f"{key}={value}: expected {leaf.rule}{f' ({leaf.info.description})' if leaf.info.description else ''}."
     return f"{key}={value}: {error['msg'][0].lower()}{error['msg'][1:]}."  # an entry of a list or mapping
 

@@ -92,7 +92,9 @@ def verify_epoch_checkpoint(folder: Path) -> Checkpoint:
         CheckpointError: The format version is not supported.
     """
     if not (folder / STATE_FILE).is_file():
-        raise CorruptCheckpointError(f"{folder}: not an epoch checkpoint ({STATE_FILE} is missing); use another epoch")
+        raise CorruptCheckpointError(
+            f"{folder} is not an epoch checkpoint ({STATE_FILE} is missing); use another epoch"
+        )
     checkpoint = verify_checkpoint(folder / STATE_FILE)
     for name, digest in checkpoint.files.items():
         _check_file(folder / name, digest)
@@ -115,13 +117,10 @@ def _check_file(path: Path, digest: str) -> None:
         with path.open("rb") as file:
             actual = hashlib.file_digest(file, "sha256").hexdigest()
     except FileNotFoundError:
-        raise CorruptCheckpointError(
-            f"{path}: file is missing although {STATE_FILE} lists it; use another epoch"
-        ) from None
+        raise CorruptCheckpointError(f"{path} is missing although {STATE_FILE} lists it; use another epoch") from None
     except OSError as error:
-        raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
+        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
     if actual != digest:
         raise CorruptCheckpointError(
-            f"{path}: file is corrupt (sha256 {actual[:16]}…, but {STATE_FILE} records {digest[:16]}…); "
-            "use another epoch"
+            f"{path} is corrupt (sha256 {actual[:16]}…, but {STATE_FILE} records {digest[:16]}…); use another epoch"
         )

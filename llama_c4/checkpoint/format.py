@@ -230,7 +230,7 @@ def read_index(path: Path) -> Checkpoint:
             footer = _read_footer(file, path)
             return _build_checkpoint(path, _read_index(file, path, footer), parts={}, version=footer.version)
     except OSError as error:
-        raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
+        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
 
 
 def verify_checkpoint(path: Path) -> Checkpoint:
@@ -241,7 +241,7 @@ def verify_checkpoint(path: Path) -> Checkpoint:
             index = _read_index(file, path, footer)
             _check_hash(file, path, footer)
     except OSError as error:
-        raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
+        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
     return _build_checkpoint(path, index, parts={}, version=footer.version)
 
 
@@ -258,11 +258,11 @@ def read_checkpoint(path: Path) -> Checkpoint:
         # Always load to the CPU: torch rejects RNG states on any other device.
         payload = torch.load(path, map_location="cpu", weights_only=True)
     except (pickle.UnpicklingError, RuntimeError) as error:
-        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (torch.load failed: {str(error).splitlines()[0]})") from error
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (torch.load failed: {str(error).splitlines()[0]})") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("parts"), dict):
-        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload has no state dicts)")
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (the payload has no state dicts)")
     if _build_checkpoint(path, payload.get("index"), parts={}, version=VERSIONS[verified.kind]) != verified:
-        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload does not match the index)")
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (the payload does not match the index)")
     return replace(verified, parts=payload["parts"])
 
 
@@ -274,18 +274,24 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
     is_zip = file.read(4) == b"PK\x03\x04"
     if not is_zip and data[: len(MAGIC)] != MAGIC:
         if size == 0:
-            raise CorruptCheckpointError(f"{path}: checkpoint is empty; {_HINT}")
-        raise CorruptCheckpointError(f"{path}: not a llama_c4 checkpoint (no torch archive and no footer)")
+            raise CorruptCheckpointError(f"{path}: checkpoint is empty; {_OLDER_CHECKPOINT_HINT}")
+        raise CorruptCheckpointError(f"{path} is not a llama_c4 checkpoint (no torch archive and no footer)")
     if len(data) < FOOTER_BYTES or data[: len(MAGIC)] != MAGIC:
-        raise CorruptCheckpointError(f"{path}: truncated or not a checkpoint (no footer after {size} bytes); {_HINT}")
+        raise CorruptCheckpointError(
+            f"{path} is truncated or not a checkpoint (no footer after {size} bytes); {_OLDER_CHECKPOINT_HINT}"
+        )
     _, version, index_bytes, payload_bytes, index_crc = _FOOTER_FIELDS.unpack_from(data)
     if _FOOTER_CRC.unpack_from(data, _FOOTER_FIELDS.size)[0] != zlib.crc32(data[: _FOOTER_FIELDS.size]):
-        raise CorruptCheckpointError(f"{path}: checkpoint is corrupt (footer checksum mismatch); {_HINT}")
+        raise CorruptCheckpointError(
+            f"{path}: checkpoint is corrupt (footer checksum mismatch); {_OLDER_CHECKPOINT_HINT}"
+        )
     if version not in VERSIONS.values():
         raise CheckpointError(_describe_version_error(path, version))
     if index_bytes + payload_bytes + FOOTER_BYTES != size:
         expected_size = index_bytes + payload_bytes + FOOTER_BYTES
-        raise CorruptCheckpointError(f"{path}: checkpoint is corrupt ({size} bytes, expected {expected_size}); {_HINT}")
+        raise CorruptCheckpointError(
+            f"{path}: checkpoint is corrupt ({size} bytes, expected {expected_size}); {_OLDER_CHECKPOINT_HINT}"
+        )
     return _Footer(
         version=version,
         index_bytes=index_bytes,
@@ -295,7 +301,7 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
     )
 
 
-_HINT = "use an older checkpoint"
+_OLDER_CHECKPOINT_HINT = "use an older checkpoint"
 _FOREIGN_FILE = "has valid checksums but was not written by llama_c4"
 
 
@@ -312,11 +318,13 @@ def _read_index(file: BinaryIO, path: Path, footer: _Footer) -> dict[str, Any]:
     file.seek(footer.payload_bytes)
     text = file.read(footer.index_bytes)
     if zlib.crc32(text) != footer.index_crc:
-        raise CorruptCheckpointError(f"{path}: checkpoint is corrupt (index checksum mismatch); {_HINT}")
+        raise CorruptCheckpointError(
+            f"{path}: checkpoint is corrupt (index checksum mismatch); {_OLDER_CHECKPOINT_HINT}"
+        )
     try:
         return json.loads(text)
     except ValueError as error:
-        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the index is not JSON)") from error
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (the index is not JSON)") from error
 
 
 def _check_hash(file: BinaryIO, path: Path, footer: _Footer) -> None:
@@ -329,7 +337,7 @@ def _check_hash(file: BinaryIO, path: Path, footer: _Footer) -> None:
     if hasher.digest() != footer.sha256:
         raise CorruptCheckpointError(
             f"{path}: checkpoint is corrupt (sha256 {hasher.hexdigest()[:16]}…, "
-            f"expected {footer.sha256.hex()[:16]}…); {_HINT}"
+            f"expected {footer.sha256.hex()[:16]}…); {_OLDER_CHECKPOINT_HINT}"
         )
 
 
@@ -339,7 +347,7 @@ def _build_checkpoint(path: Path, index: Any, *, parts: Mapping[str, Any], versi
             **{field: index[field] for field in ("kind", "header", "progress", "files")}, parts=parts
         )
     except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the index lacks a field)") from error
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (the index lacks a field)") from error
     if VERSIONS.get(checkpoint.kind) != version:
-        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (kind {checkpoint.kind} in a file of format version {version})")
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (kind {checkpoint.kind} in a file of format version {version})")
     return checkpoint

@@ -115,7 +115,7 @@ def _create_export_folder(folder: Path) -> Iterator[Path]:
         raise CheckpointError(f"{folder}: already exists and will not be overwritten; choose another folder") from error
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise TrainingError(f"{folder}: cannot be written ({reason}); no files were left behind") from error
+        raise TrainingError(f"{folder} cannot be written ({reason}); no files were left behind") from error
 
 
 def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
@@ -127,7 +127,7 @@ def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
     try:
         state_dict = load_file(file)
     except (OSError, SafetensorError) as error:
-        raise CheckpointError(f"{file}: cannot be read as safetensors ({error})") from error
+        raise CheckpointError(f"{file} cannot be read as safetensors ({error})") from error
     names = (
         dict.fromkeys(parameter_shapes(config), "") if isinstance(config, SpeedrunConfig) else map_to_hf_names(config)
     )

@@ -43,7 +43,7 @@ _RECOVERY_NAME = re.compile(r"update-\d+-sequence-\d+\.pt")
 def check_path_exists(path: Path) -> None:
     """Raise CheckpointError if the path of a run or checkpoint does not exist."""
     if not path.exists():
-        raise CheckpointError(f"{path}: no such run, export or checkpoint; `llama-c4 runs` lists the runs")
+        raise CheckpointError(f"{path} does not exist. List the runs with `llama-c4 runs`.")
 
 
 def find_run_folder(path: Path) -> Path | None:

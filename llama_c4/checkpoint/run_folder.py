@@ -306,7 +306,7 @@ def check_usable(path: Path) -> None:
         if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
             reason = "is not writable" if existing.is_dir() else "is a file"
             raise CheckpointError(
-                f"{path}: cannot be created, because {existing} {reason}; choose another run.output_dir"
+                f"{path} cannot be created, because {existing} {reason}; choose another run.output_dir"
             )
         return
     if not path.is_dir():
@@ -323,7 +323,7 @@ def check_usable(path: Path) -> None:
 
 
 def _describe_mkdir_error(path: Path, error: OSError) -> str:
-    return f"{path}: cannot be created ({error.strerror or error}); choose another run.output_dir"
+    return f"{path} cannot be created ({error.strerror or error}); choose another run.output_dir"
 
 
 def _check_recipe(path: Path, differences: Sequence[str], *, extend: bool, can_extend: Callable[[Path], bool]) -> bool:

@@ -12,11 +12,11 @@ import numpy as np
 
 from llama_c4.runtime.atomic_io import make_folder, write_text
 
-FOLDER = "validation_sums"
+VALIDATION_SUMS_FOLDER = "validation_sums"
 
 
 def _get_path(run_dir: Path, update: int) -> Path:
-    return run_dir / FOLDER / f"update_{update:08d}.json"
+    return run_dir / VALIDATION_SUMS_FOLDER / f"update_{update:08d}.json"
 
 
 def write_validation_sums(run_dir: Path, update: int, sums: np.ndarray) -> None:
@@ -27,7 +27,7 @@ def write_validation_sums(run_dir: Path, update: int, sums: np.ndarray) -> None:
     Raises:
         TrainingError: The file cannot be written.
     """
-    make_folder(run_dir / FOLDER)
+    make_folder(run_dir / VALIDATION_SUMS_FOLDER)
     losses, targets = sums.tolist()
     content = {"loss_sum": losses, "num_targets": [int(number) for number in targets]}
     write_text(_get_path(run_dir, update), json.dumps(content, allow_nan=False) + "\n")

@@ -162,7 +162,7 @@ def _find_evaluations_file(checkpoint: Path) -> Path | None:
     path = run_dir / EVALUATIONS_FILE
     if os.access(path if path.exists() else run_dir, os.W_OK):
         return path
-    logger.warning(f"{path}: not writable, so the result is only printed")
+    logger.warning(f"{path} is not writable, so the result is only printed")
     return None
 
 

@@ -20,7 +20,7 @@ from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.torch_import import fast_torch_import
 
 GENERATION_KEYS = ("runtime.", "data.cache_dir")
-_OVERRIDE = re.compile(r"[a-z_]+\.[a-z_.]+=")
+_OVERRIDE_PATTERN = re.compile(r"[a-z_]+\.[a-z_.]+=")
 # An undertrained model can generate any byte, including control characters that a terminal would interpret.
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _NO_MATCH = re.compile(r"(?!)")
@@ -68,9 +68,9 @@ def run(args: Namespace) -> int:
             invalid.
     """
     text, overrides = args.text, args.rest
-    if _OVERRIDE.match(text):
+    if _OVERRIDE_PATTERN.match(text):
         text, overrides = "", [text, *overrides]
-    if extra_text := [arg for arg in overrides if not _OVERRIDE.match(arg)]:
+    if extra_text := [arg for arg in overrides if not _OVERRIDE_PATTERN.match(arg)]:
         raise ConfigError(f"{' '.join([text, *extra_text])}: expected a single prompt. Put it in quotes.")
     check_keys(args.command, overrides, GENERATION_KEYS)
     sampling = Sampling(tokens=args.tokens, temperature=args.temperature, top_k=args.top_k, seed=args.seed)

@@ -1,4 +1,4 @@
-"""`llama-c4 response`: estimate a hyperparameter's optimum from a sweep."""
+"""`llama-c4 response`: estimate a hyperparameter's optimum from its response curve (loss against its value)."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "response",
-        "estimate a hyperparameter's optimum with a 95% confidence interval",
+        "estimate a hyperparameter's optimum (95% CI) from its response curve",
         [
             "llama-c4 response outputs --over optim.lr",
             "llama-c4 response outputs/campaigns/demo --over optim.weight_decay --json",

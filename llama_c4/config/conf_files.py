@@ -51,7 +51,7 @@ Its keys are used only during composition (see `composition/full_batch_controls.
 """
 
 
-TUNED = "runtime/tuned"
+TUNED_CONFIG_NAME = "runtime/tuned"
 """The config file that `llama-c4 benchmark` writes."""
 
 
@@ -62,15 +62,17 @@ def list_tuned_paths() -> tuple[Path, Path]:
     `~/.config/llama-c4`.
     """
     package = Path(__file__).resolve().parents[1]
-    user_path = Path(os.path.expanduser("~/.config/llama-c4")) / f"{TUNED}.yaml"  # noqa: PTH111 - Path may raise
-    shared_path = conf_dir() / f"{TUNED}.yaml"
+    user_path = Path(os.path.expanduser("~/.config/llama-c4")) / f"{TUNED_CONFIG_NAME}.yaml"  # noqa: PTH111 - Path may raise
+    shared_path = conf_dir() / f"{TUNED_CONFIG_NAME}.yaml"
     prefers_user_path = conf_dir().parent == package or not os.access(shared_path.parent, os.W_OK)
     return (user_path, shared_path) if prefers_user_path else (shared_path, user_path)
 
 
 def find_choice_file(folder: Path, name: str) -> Path:
     """Return the path of the file for `GROUP/CHOICE` in a config directory."""
-    candidates = list_tuned_paths() if name == TUNED and folder == conf_dir() else (folder / f"{name}.yaml",)
+    candidates = (
+        list_tuned_paths() if name == TUNED_CONFIG_NAME and folder == conf_dir() else (folder / f"{name}.yaml",)
+    )
     return next((candidate for candidate in candidates if candidate.is_file()), candidates[0])
 
 
@@ -88,7 +90,7 @@ def group_choices() -> dict[str, tuple[str, ...]]:
         for f in folders
         if f.name not in (LAUNCH, "hydra", "wandb") and f.name[0] != "_"
     }
-    if find_choice_file(conf_dir(), TUNED).is_file():
+    if find_choice_file(conf_dir(), TUNED_CONFIG_NAME).is_file():
         choices["runtime"].add("tuned")
     return {group: tuple(sorted(names, key=_natural_sort_key)) for group, names in choices.items()}
 

@@ -21,14 +21,14 @@ from pydantic.fields import FieldInfo
 from llama_c4.config.schema import RunConfig
 
 # Descriptions of the schemas' regular expressions, for error messages.
-PATTERNS = {
+PATTERN_DESCRIPTIONS = {
     r"^\w+(\.\w+)+$": "such as torch.optim.Adagrad",
     r"^[^/\x00]+$": "without a slash",
     r"^[0-9a-f]{40}$": "of 40 hexadecimal digits (a commit hash)",
     r"^[0-9]+[KMGT]?$": "such as 16G",
     r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$": "such as 90 (minutes), 12:00:00 or 1-12:00:00",
 }
-BOUNDS = {
+BOUND_DESCRIPTIONS = {
     "gt": "> {}",
     "ge": ">= {}",
     "lt": "< {}",
@@ -261,6 +261,10 @@ def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:
         return ", or ".join([*map(_describe_type, lists), description])
     if annotation in (bool, type(None)):
         return "null" if annotation is not bool else "true or false"
-    constraints = [(name, getattr(b, name)) for b in bounds for name in BOUNDS if getattr(b, name, None) is not None]
-    limits = " and ".join(PATTERNS.get(value) or BOUNDS[name].format(value) for name, value in constraints)
+    constraints = [
+        (name, getattr(b, name)) for b in bounds for name in BOUND_DESCRIPTIONS if getattr(b, name, None) is not None
+    ]
+    limits = " and ".join(
+        PATTERN_DESCRIPTIONS.get(value) or BOUND_DESCRIPTIONS[name].format(value) for name, value in constraints
+    )
     return f"{ {int: 'an integer', float: 'a finite number', str: 'a string'}[annotation] } {limits}".strip()

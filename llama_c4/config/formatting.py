@@ -14,9 +14,9 @@ from typing import Any
 MISSING = "–"
 """Placeholder for a missing value."""
 _CONTROL_NAMES = {"\r": "CARRIAGE RETURN"}
-_UNQUOTED = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
+_UNQUOTED_PATTERN = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
 # An underscore between two letters or digits cannot start emphasis, so names such as weight_decay stay readable.
-_MARKDOWN = re.compile(r"[\\`*\[\]<>|~&$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=](?![\w.])")
+_MARKDOWN_SPECIAL_CHARS = re.compile(r"[\\`*\[\]<>|~&$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=](?![\w.])")
 _LIST_NUMBER = re.compile(r"^(\d+)([.)])(?= |$)")
 
 
@@ -75,7 +75,7 @@ def reveal_confusable_characters(text: str) -> str:
 
 def escape_markdown(text: str) -> str:
     """Escape text so that GitHub-flavored Markdown renders it literally, on one line."""
-    escaped = _MARKDOWN.sub(r"\\\g<0>", " ".join(text.split()))
+    escaped = _MARKDOWN_SPECIAL_CHARS.sub(r"\\\g<0>", " ".join(text.split()))
     return _LIST_NUMBER.sub(r"\1\\\2", escaped)
 
 
@@ -90,6 +90,6 @@ def to_hydra_value(value: Any) -> str:
     if isinstance(value, dict):
         return f"{{{','.join(f'{key}:{to_hydra_value(item)}' for key, item in value.items())}}}"
     if isinstance(value, str):
-        is_plain = _UNQUOTED.fullmatch(value) and value.lower() not in ("null", "true", "false", "nan", "inf")
+        is_plain = _UNQUOTED_PATTERN.fullmatch(value) and value.lower() not in ("null", "true", "false", "nan", "inf")
         return value if is_plain else "'" + value.replace("'", "\\'") + "'"
     return str(value)

@@ -25,7 +25,7 @@ from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
-_DEMO = (
+_DEMO_OVERRIDES = (
     "model.init_std=0.02",
     "lr_schedule.warmup_steps=20",
     "training.total_tokens=2621440",
@@ -33,8 +33,8 @@ _DEMO = (
     "training.batch_tokens=8192",
 )
 LEGACY_PRESETS = {
-    "experiment=demo": _DEMO,
-    "experiment=demo_packed": _DEMO,
+    "experiment=demo": _DEMO_OVERRIDES,
+    "experiment=demo_packed": _DEMO_OVERRIDES,
     "sweep=full_batch": ("model.init_std=0.02", "optim.lr=0.005"),
     "sweep=full_batch_budget": ("model.init_std=0.02",),
     "lr_schedule=full_batch": ("lr_schedule.min_lr_ratio=0.3", "lr_schedule.counts=targets"),

@@ -22,18 +22,18 @@ def num_data_shards(topology: TopologyConfig) -> int:
     return topology.num_workers if isinstance(topology, PackedConfig) and topology.streams == "split" else 1
 
 
-def derive_micro_batch_size(tree: dict[str, Any], overridden: Collection[str]) -> None:
+def derive_micro_batch_size(settings: dict[str, Any], overridden: Collection[str]) -> None:
     """Derive the micro-batch size of workers that split a batch, in place, unless it is overridden.
 
     Packed workers do not use gradient accumulation, so `training.batch_tokens` determines the micro-batch size. A batch
     that does not divide evenly is left for the validation rules to report.
 
     Args:
-        tree: Nested settings, not yet validated.
+        settings: Nested settings, not yet validated.
         overridden: Keys given on the command line.
     """
-    topology, training = tree["topology"], tree["training"]
-    numbers = topology.get("num_workers"), tree["model"].get("context_length"), training.get("batch_tokens")
+    topology, training = settings["topology"], settings["training"]
+    numbers = topology.get("num_workers"), settings["model"].get("context_length"), training.get("batch_tokens")
     if topology.get("streams") != "split" or "training.micro_batch_size" in overridden:
         return
     if all(type(number) is int and number > 0 for number in numbers):

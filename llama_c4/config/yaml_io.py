@@ -34,7 +34,10 @@ _IMPLICIT_TYPES = (
         list("-+.0123456789"),
     ),
 )
-_TAGS = {None, *(f"tag:yaml.org,2002:{tag}" for tag in ("null", "bool", "int", "float", "str", "seq", "map"))}
+_ALLOWED_YAML_TAGS = {
+    None,
+    *(f"tag:yaml.org,2002:{tag}" for tag in ("null", "bool", "int", "float", "str", "seq", "map")),
+}
 
 
 class _Reader(SafeLoader):
@@ -42,7 +45,7 @@ class _Reader(SafeLoader):
 
     yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {}  # type: ignore[misc]
     yaml_constructors: ClassVar[dict[Any, Any]] = {
-        tag: make for tag, make in yaml.SafeLoader.yaml_constructors.items() if tag in _TAGS
+        tag: make for tag, make in yaml.SafeLoader.yaml_constructors.items() if tag in _ALLOWED_YAML_TAGS
     }
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
@@ -88,7 +91,7 @@ def read_text(path: Path) -> str:
     data = path.read_bytes()
     encoding = "utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     if b"\0" in data and encoding != "utf-16":
-        raise ConfigError(f"{path}: the file is UTF-16 or binary. Save the file as UTF-8.")
+        raise ConfigError(f"{path} is UTF-16 or binary. Save the file as UTF-8.")
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -125,7 +128,7 @@ def read_tree(path: Path, *, hint: str = _DEFAULT_HINT) -> dict[str, Any]:
     try:
         text = read_text(path)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read ({error.strerror}). Pass a config.yaml or a run folder.") from error
+        raise ConfigError(f"{path} cannot be read ({error.strerror}). Pass a config.yaml or a run folder.") from error
     return parse_tree(text, source=path, hint=hint)
 
 
@@ -145,5 +148,5 @@ def parse_tree(text: str, *, source: Path, hint: str = _DEFAULT_HINT) -> dict[st
     except (yaml.YAMLError, RecursionError, ValueError, LookupError) as error:
         raise ConfigError(f"{source}: invalid YAML ({explain_yaml_error(error, text)}); {hint}") from error
     if not isinstance(tree, dict):
-        raise ConfigError(f"{source}: contains no settings; {hint}")
+        raise ConfigError(f"{source} contains no settings; {hint}")
     return tree

@@ -58,7 +58,7 @@ FORMAT = "llama-c4-token-cache"
 VERSION = 1
 DTYPE = "uint16-le"
 TOKENIZER = "tokenizer.json"
-PARTIAL = ".partial"
+PARTIAL_SUFFIX = ".partial"
 
 Tokens = NDArray[np.uint16]
 
@@ -71,7 +71,7 @@ def compute_manifest_identity(manifest: Mapping[str, Any]) -> str:
 
 def get_partial_path(path: Path) -> Path:
     """Return `NAME.partial`, the sibling folder in which a cache is prepared."""
-    return path.with_name(path.name + PARTIAL)
+    return path.with_name(path.name + PARTIAL_SUFFIX)
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class Shard:
         try:
             size = self.path.stat().st_size
         except OSError as error:
-            raise DataError(f"{self.path}: cannot read shard ({error.strerror}). {_CORRUPT_HINT}") from None
+            raise DataError(f"{self.path} cannot be read ({error.strerror}). {_CORRUPT_HINT}") from None
         if size != 2 * self.num_tokens:
             raise DataError(f"{self.path}: the shard has {size} bytes, expected {2 * self.num_tokens}. {_CORRUPT_HINT}")
 
@@ -206,7 +206,7 @@ def _read_tokens(path: Path, offset: int, out: Tokens) -> None:
             while len(unfilled):
                 num_bytes = file.readinto(unfilled)
                 if not num_bytes:
-                    raise DataError(f"{path}: ends before token {offset + len(out)}. {_CORRUPT_HINT}")
+                    raise DataError(f"{path} ends before token {offset + len(out)}. {_CORRUPT_HINT}")
                 unfilled = unfilled[num_bytes:]
     except OSError as error:
         raise DataError(f"{path}: tokens {offset} to {offset + len(out)} cannot be read ({error.strerror})") from error
@@ -307,15 +307,15 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
     except FileNotFoundError:
         raise DataError(_format_missing_cache(path, command)) from None
     except OSError as error:
-        raise DataError(f"{file}: cannot be read ({error.strerror}). Set data.cache_dir to a cache folder.") from None
+        raise DataError(f"{file} cannot be read ({error.strerror}). Set data.cache_dir to a cache folder.") from None
     except ValueError as error:
         raise DataError(f"{file}: invalid JSON ({error}). {_CORRUPT_HINT}") from None
     if not isinstance(manifest, dict) or manifest.get("format") != FORMAT:
-        raise DataError(f"{file}: not a token cache manifest. Choose another data.cache_dir.")
+        raise DataError(f"{file} is not a token cache manifest. Choose another data.cache_dir.")
     if manifest.get("version") != VERSION:
-        raise DataError(f"{file}: unsupported version {manifest.get('version')!r}; expected version {VERSION}.")
+        raise DataError(f"{file} has unsupported version {manifest.get('version')!r}; expected version {VERSION}.")
     if manifest.get("dtype") != DTYPE:
-        raise DataError(f"{file}: unsupported dtype {manifest.get('dtype')!r}; expected {DTYPE}.")
+        raise DataError(f"{file} has unsupported dtype {manifest.get('dtype')!r}; expected {DTYPE}.")
     if manifest.get("identity") != compute_manifest_identity(manifest):
         raise DataError(f"{file} was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest

@@ -23,7 +23,7 @@ from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 _IDENTITY_LABELS = {
     "cache_identity": "the token cache (data.cache_dir)",
     "context_length": "model.context_length",
-    "num_blocks": "data.fixed_tokens, in blocks",
+    "num_blocks": "data.fixed_tokens, in sequences",
     "seed": "the shuffle seed (runtime.data_seed or else runtime.seed; None for full-batch updates)",
 }
 

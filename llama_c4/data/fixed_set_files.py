@@ -30,8 +30,8 @@ from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
 from llama_c4.data.cache import TokenCache, compute_manifest_identity
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
 
-TOKENS, SEGMENT_ENDS, INFO = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
-FORMAT, VERSION = "llama-c4-fixed-set", 1
+TOKENS, SEGMENT_ENDS_FILE, INFO_FILE = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
+FIXED_SET_FORMAT, VERSION = "llama-c4-fixed-set", 1
 _CHUNK_TOKENS = 1 << 22
 
 
@@ -89,7 +89,7 @@ class FixedSet:
         """
         row_targets = self.tokens.shape[1] - 1
         if row_targets % context_length:
-            raise DataError(f"rows of {row_targets} targets cannot be cut into blocks of {context_length}")
+            raise DataError(f"rows of {row_targets} targets cannot be cut into sequences of {context_length}")
         if row_targets == context_length:
             return self.tokens
         return sliding_window_view(self.tokens, context_length + 1, axis=1)[:, ::context_length].reshape(
@@ -141,11 +141,11 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
             ends, checksum = _write_tokens(temporary / TOKENS, cache, spec)
             is_packed = cache.train.row_targets is not None
             padded_ends = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
-            np.save(temporary / SEGMENT_ENDS, padded_ends, allow_pickle=False)
-            files = {name: _hash_file(temporary / name) for name in (TOKENS, SEGMENT_ENDS)}
+            np.save(temporary / SEGMENT_ENDS_FILE, padded_ends, allow_pickle=False)
+            files = {name: _hash_file(temporary / name) for name in (TOKENS, SEGMENT_ENDS_FILE)}
             info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
             info["identity"] = compute_manifest_identity(info)
-            (temporary / INFO).write_text(format_strict_json(info), encoding="utf-8")
+            (temporary / INFO_FILE).write_text(format_strict_json(info), encoding="utf-8")
             for file in temporary.iterdir():
                 sync_file(file)
     except FileExistsError:
@@ -167,14 +167,14 @@ def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
     """
     try:
         tokens, ends = _load_arrays(folder)
-        info = dict(json.loads((folder / INFO).read_bytes()))
+        info = dict(json.loads((folder / INFO_FILE).read_bytes()))
     except (OSError, ValueError, TypeError, EOFError) as error:
-        raise DataError(f"{folder}: cannot be read as a fixed set ({error})") from error
-    if info.get("format") == FORMAT:
+        raise DataError(f"{folder} cannot be read as a fixed set ({error})") from error
+    if info.get("format") == FIXED_SET_FORMAT:
         _check_info(folder, info, verify=verify)
     elif verify:
         if (checksum := _read_published_checksum(folder)) is None:
-            raise DataError(f"{folder / INFO}: checksum={info.get('checksum')!r}: expected an integer to verify")
+            raise DataError(f"{folder / INFO_FILE}: checksum={info.get('checksum')!r}: expected an integer to verify")
         _verify_tokens(folder, checksum)
     return FixedSet(tokens, ends, info)
 
@@ -190,12 +190,12 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
     """
     if (folder / TOKENS).exists() and (checksum := _read_published_checksum(folder)) is not None:
         _verify_tokens(folder, checksum)
-    if get_document_token(model) is None or not (folder / SEGMENT_ENDS).exists():
+    if get_document_token(model) is None or not (folder / SEGMENT_ENDS_FILE).exists():
         return
     try:
         tokens, ends = _load_arrays(folder)
     except (OSError, ValueError, EOFError) as error:
-        raise DataError(f"{folder}: cannot be read as a fixed set ({error}). Download it again.") from error
+        raise DataError(f"{folder} cannot be read as a fixed set ({error}). Download it again.") from error
     length = tokens.shape[1] - 1
     spec = FixedSetSpec.from_model(model, fixed_tokens=0)
     rows_per_chunk = max(1, _CHUNK_TOKENS // length)
@@ -205,8 +205,8 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
         ):
             if not np.array_equal(ends[row][ends[row] < length], expected_ends[:-1]):
                 raise DataError(
-                    f"{folder / SEGMENT_ENDS}: the segments of row {row} do not match model.name={model.name} with "
-                    f"model.segment_cap={model.segment_cap} and document token {get_document_token(model)}. "
+                    f"{folder / SEGMENT_ENDS_FILE}: the segments of row {row} do not match model.name={model.name} "
+                    f"with model.segment_cap={model.segment_cap} and document token {get_document_token(model)}. "
                     "Use the model that the set was built for, or delete this file."
                 )
 
@@ -216,7 +216,7 @@ def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
     if spec.num_rows > available:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
         raise DataError(
-            f"{cache.path}: the cache has {available} blocks of {spec.context_length} targets, but the fixed set "
+            f"{cache.path}: the cache has {available} sequences of {spec.context_length} targets, but the fixed set "
             f"needs {spec.num_rows}. {hint}."
         )
 
@@ -229,14 +229,16 @@ def _compute_checksum(chunks: Iterable[np.ndarray], *, first_row: int = 0) -> in
 
 def _read_published_checksum(folder: Path) -> int | None:
     """Read the checksum of a published set. Returns None if the folder does not contain a published set."""
-    if not (folder / INFO).is_file():
+    if not (folder / INFO_FILE).is_file():
         return None
     try:
-        info = dict(json.loads((folder / INFO).read_bytes()))
+        info = dict(json.loads((folder / INFO_FILE).read_bytes()))
     except (OSError, ValueError, TypeError) as error:
-        raise DataError(f"{folder / INFO}: expected a JSON object ({error}). Restore or delete the file.") from error
+        raise DataError(
+            f"{folder / INFO_FILE}: expected a JSON object ({error}). Restore or delete the file."
+        ) from error
     checksum = info.get("checksum")
-    return checksum if info.get("format") != FORMAT and isinstance(checksum, int) else None
+    return checksum if info.get("format") != FIXED_SET_FORMAT and isinstance(checksum, int) else None
 
 
 def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
@@ -245,10 +247,10 @@ def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
         tokens: np.ndarray = np.load(folder / TOKENS, mmap_mode="r", allow_pickle=False)
         checksum = _compute_checksum([tokens])
     except (OSError, ValueError, EOFError, IndexError) as error:
-        raise DataError(f"{folder / TOKENS}: cannot be read as rows of tokens ({error}). Download it again.") from error
+        raise DataError(f"{folder / TOKENS} cannot be read as rows of tokens ({error}). Download it again.") from error
     if checksum != expected:
         raise DataError(
-            f"{folder / TOKENS}: the tokens have checksum {checksum}, but {INFO} records {expected}. "
+            f"{folder / TOKENS}: the tokens have checksum {checksum}, but {INFO_FILE} records {expected}. "
             "Download the file again."
         )
     return tokens
@@ -263,7 +265,7 @@ def _compare_with_published(folder: Path, cache: TokenCache, spec: FixedSetSpec,
     )
     if (checksum := _compute_checksum(_read_rows(cache, spec))) != expected:
         raise DataError(
-            f"{folder / INFO} records checksum={expected}, but the tokens in your cache have checksum {checksum}. "
+            f"{folder / INFO_FILE} records checksum={expected}, but the tokens in your cache have checksum {checksum}. "
             f"{hint}."
         )
     if not (folder / TOKENS).exists():
@@ -281,7 +283,7 @@ def _compare_with_published(folder: Path, cache: TokenCache, spec: FixedSetSpec,
 
 def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
     """Memory-map the tokens and the segment ends, dropping the optional leading column of zeros."""
-    tokens, ends = (np.load(folder / name, mmap_mode="r", allow_pickle=False) for name in (TOKENS, SEGMENT_ENDS))
+    tokens, ends = (np.load(folder / name, mmap_mode="r", allow_pickle=False) for name in (TOKENS, SEGMENT_ENDS_FILE))
     if (
         tokens.dtype != np.uint16
         or ends.dtype.kind != "i"
@@ -369,7 +371,7 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
         packing = "a row begins with a document and shares no token with another one"
         optional_fields["longest_document"] = cache.manifest["rows"]["longest_document"]
     return {
-        "format": FORMAT,
+        "format": FIXED_SET_FORMAT,
         "version": VERSION,
         "num_rows": spec.num_rows,
         "context_length": spec.context_length,
@@ -385,10 +387,12 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
 
 def _check_info(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
     if info.get("version") != VERSION:
-        raise DataError(f"{folder / INFO}: unsupported version {info.get('version')!r}; expected version {VERSION}.")
+        raise DataError(
+            f"{folder / INFO_FILE} has unsupported version {info.get('version')!r}; expected version {VERSION}."
+        )
     if info.get("identity") != compute_manifest_identity(info):
         raise DataError(
-            f"{folder / INFO} was edited after it was written. Delete the folder and recreate it with "
+            f"{folder / INFO_FILE} was edited after it was written. Delete the folder and recreate it with "
             f"`llama-c4 prepare … --fixed-set {folder}`."
         )
     for name, digest in info["files"].items() if verify else ():

@@ -32,7 +32,7 @@ def read_provenance(cache_dir: Path) -> dict[str, Any]:
         return {"legacy": (cache_dir / MANIFEST).exists()}
     except (OSError, ValueError) as error:
         raise DataError(
-            f"{path}: cannot be read ({error}). Restore it, or remove the cache and prepare it again."
+            f"{path} cannot be read ({error}). Restore it, or remove the cache and prepare it again."
         ) from None
     return record
 

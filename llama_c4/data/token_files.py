@@ -52,28 +52,24 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
         header = np.fromfile(path, "<i4", count=_HEADER_INTS)
         magic = int(header[0]) if len(header) else None
         if magic == _LLAMA3_MAGIC:
-            raise DataError(
-                f"{path}: the file contains uint32 Llama 3 tokens; expected uint16. Tokenize with GPT-2 instead."
-            )
+            raise DataError(f"{path} contains uint32 Llama 3 tokens; expected uint16. Tokenize with GPT-2 instead.")
         if magic is None or (magic == MAGIC and len(header) < _HEADER_INTS):
-            raise DataError(f"{path}: the file is truncated ({size} bytes). Download or write it again.")
+            raise DataError(f"{path} is truncated ({size} bytes). Download or write it again.")
         if magic != MAGIC:
             if raw:
                 return _read_raw(path, header.tobytes())
             raise DataError(
-                f"{path}: the file begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens "
+                f"{path} begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens "
                 "without a header, set data.raw_tokens=true. Otherwise download the file again."
             )
         if header[1] != VERSION:
             raise DataError(
-                f"{path}: unsupported version {header[1]}; expected version {VERSION}. Download the files of "
+                f"{path} has unsupported version {header[1]}; expected version {VERSION}. Download the files of "
                 "kjj0/fineweb10B-gpt2."
             )
         expected_size = header.nbytes + 2 * int(header[2])
         if size != expected_size:
-            raise DataError(
-                f"{path}: the file has {size} bytes, but its header implies {expected_size}. Download it again."
-            )
+            raise DataError(f"{path} has {size} bytes, but its header implies {expected_size}. Download it again.")
         if size == header.nbytes:
             return np.empty(0, np.uint16)
         return np.asarray(np.memmap(path, "<u2", "r", offset=header.nbytes))
@@ -82,18 +78,14 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
 def _read_raw(path: Path, head: bytes) -> Tokens:
     """Memory-map a file without a header. Raises DataError if it evidently does not contain uint16 tokens."""
     if head.startswith(b"version https://git-lfs"):
-        raise DataError(f"{path}: the file is a Git LFS pointer. Run `git lfs pull`.")
+        raise DataError(f"{path} is a Git LFS pointer. Run `git lfs pull`.")
     if path.stat().st_size % 2 or head.startswith((b"\x93NUMPY", b"PK\x03\x04", b"\x1f\x8b\x08")):
-        raise DataError(
-            f"{path}: the file is truncated or not raw uint16. Write it with tokens.astype('uint16').tofile(path)."
-        )
+        raise DataError(f"{path} is truncated or not raw uint16. Write it with tokens.astype('uint16').tofile(path).")
     tokens = np.asarray(np.memmap(path, "<u2", "r"))
     # In wider integers, the upper 16 bits of any realistic token id are nearly zero.
     low, high = tokens[: 1 << 16 : 2], tokens[1 : 1 << 16 : 2]
     if len(high) >= 64 and (high.max() == 0 or (high.max() < 4 and low.max() > 255)):
-        raise DataError(
-            f"{path}: the file appears to contain 32- or 64-bit tokens. Convert them with astype('uint16')."
-        )
+        raise DataError(f"{path} appears to contain 32- or 64-bit tokens. Convert them with astype('uint16').")
     return tokens
 
 
@@ -134,7 +126,7 @@ class TokenFiles:
         A smaller model vocabulary raises DataError. A larger one may be intentional padding, so it only causes a
         warning.
         """
-        path = self.selection.train[0].with_name(META)
+        path = self.selection.train[0].with_name(META_FILE)
         if not path.is_file():
             return
         size = read_vocab_size(path)
@@ -159,8 +151,8 @@ class TokenFiles:
             tokens = self._read(path, "train")
             if not (tokens == begin).any():
                 raise DataError(
-                    f"{path}: the file has no token {begin}, but data.document_begin={begin}. Set it to the token that "
-                    "precedes every document, or use data=tokens to read a stream without documents."
+                    f"{path} has no token {begin}, but data.document_begin={begin}. Set it to the token that "
+                    "precedes every document, or use data=tokens to read tokens without document boundaries."
                 )
             rows = pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
             self.packing["read"] += tokens.size
@@ -172,7 +164,7 @@ class TokenFiles:
         for path in self._paths[split]:
             if path.name == TOKENS:
                 raise DataError(
-                    f"{path}: the file contains packed rows, not a token stream. Remove data.longest_document=null."
+                    f"{path} contains packed rows, not consecutive tokens. Remove data.longest_document=null."
                 )
             yield self._read(path, split)
 
@@ -186,15 +178,14 @@ class TokenFiles:
             try:
                 rows = np.load(path, mmap_mode="r", allow_pickle=False)
             except ValueError as error:
-                raise DataError(f"{path}: cannot be read as an array ({error}). Download it again.") from None
+                raise DataError(f"{path} cannot be read as an array ({error}). Download it again.") from None
         if rows.dtype != np.uint16 or rows.ndim != 2:
             raise DataError(
-                f"{path}: the file contains {rows.dtype} {list(rows.shape)}; expected uint16 [M, T + 1]. "
-                "Download it again."
+                f"{path} contains {rows.dtype} {list(rows.shape)}; expected uint16 [M, T + 1]. Download it again."
             )
         if rows.shape[1] != self._row_tokens:
             raise DataError(
-                f"{path}: the file has rows of {rows.shape[1] - 1} targets, but "
+                f"{path} has rows of {rows.shape[1] - 1} targets, but "
                 f"model.context_length={self._row_tokens - 1}. Set model.context_length={rows.shape[1] - 1}."
             )
         self._check_and_record(path, rows, "train")
@@ -206,7 +197,7 @@ class TokenFiles:
         max_id = int(tokens.max(initial=0))
         if max_id >= self._vocab_size:
             raise DataError(
-                f"{path}: the file contains token {max_id}, but model.vocab_size={self._vocab_size}. "
+                f"{path} contains token {max_id}, but model.vocab_size={self._vocab_size}. "
                 "Set model.vocab_size to at least the tokenizer's vocabulary size (50304 for GPT-2)."
             )
         with translate_read_errors(path), path.open("rb") as file:
@@ -267,7 +258,7 @@ def _find_token_files(location: str) -> list[Path]:
     return find_files(f"{root}/*.bin") + nested
 
 
-META = "meta.pkl"
+META_FILE = "meta.pkl"
 _IGNORED_OPCODES = {"MEMOIZE", "PUT", "BINPUT", "LONG_BINPUT", "FRAME"}
 
 

@@ -20,7 +20,7 @@ from llama_c4.model.arena import ParameterSlice
 Partition = Mapping[str, tuple[str, ...]]
 """Block name → names of its tensors. Blocks are disjoint."""
 
-_CHUNK = 1 << 20
+_CHUNK_SIZE = 1 << 20
 """Number of elements cast to float64 at a time, so that an inner product does not allocate a full-size copy."""
 
 
@@ -113,7 +113,7 @@ def _group_tensors(layout: FlatLayout, get_block_name: Callable[[list[str]], str
 def dot(a: Tensor, b: Tensor) -> float:
     """Compute the inner product of two tensors of the same shape in float64."""
     left, right = a.reshape(-1), b.reshape(-1)
-    chunks = zip(left.split(_CHUNK), right.split(_CHUNK), strict=True)
+    chunks = zip(left.split(_CHUNK_SIZE), right.split(_CHUNK_SIZE), strict=True)
     return math.fsum(float(x.double() @ y.double()) for x, y in chunks)
 
 

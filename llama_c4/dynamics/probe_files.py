@@ -44,8 +44,8 @@ def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSe
             metadata = json.loads((file.metadata() or {}).get(KEY, "{}"))
             if metadata.get("format") != FORMAT:
                 raise DataError(
-                    f"{path}: not a probe set file (expected format: {FORMAT}). A run that records dynamics saves its "
-                    "probe set as dynamics/probe_set_*.safetensors in its run folder."
+                    f"{path} is not a probe set file (expected format: {FORMAT}). A run that records "
+                    "dynamics saves its probe set as dynamics/probe_set_*.safetensors in its run folder."
                 )
             pairs = [
                 [file.get_tensor(f"{kind}.{index}").long() for kind in ("tokens", "targets")]
@@ -54,7 +54,7 @@ def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSe
     except FileNotFoundError as error:
         raise DataError(f"{path}: probe set not found.") from error
     except (SafetensorError, OSError, json.JSONDecodeError) as error:
-        raise DataError(f"{path}: cannot be read as a probe set ({error}).") from error
+        raise DataError(f"{path} cannot be read as a probe set ({error}).") from error
     batches = tuple(
         Batch(tokens.to(device), targets.to(device), int((targets != IGNORED).sum())) for tokens, targets in pairs
     )

@@ -44,7 +44,7 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
     if model.num_workers is not None:
         raise ValueError(
             "curvature needs a single model, but this model holds several packed workers. Extract the weights of one "
-            "worker, or the workers' mean, from the arena (their flat parameter buffer)."
+            "worker, or the workers' mean, from their flat parameter buffer (`Arena`)."
         )
     device, dtype = model.output_head.device, model.output_head.dtype
     backends = build_backend("reference", device=device, dtype=dtype, head_size=0)  # only forced kernels use head_size

@@ -157,7 +157,7 @@ def evaluate_batches(
         batch_sums = sums.cpu().numpy()
         total, num_targets = batch_sums.cumsum(axis=1)[:, -1].tolist() if num_steps else (0.0, 0.0)
         if not num_targets:
-            raise DataError(f"the {split.name} split has no block to evaluate ({split.num_tokens} tokens)")
+            raise DataError(f"the {split.name} split has no sequence to evaluate ({split.num_tokens} tokens)")
         loss = total / num_targets
         if not math.isfinite(loss):
             raise DivergedError(f"the {split.name} loss{_format_after_update(update)} is not finite ({loss:g})")

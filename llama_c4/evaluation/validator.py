@@ -65,7 +65,7 @@ class Validator:
         if not full_blocks:
             key = "model.context_length" if config.context_length is None else "evaluation.context_length"
             raise DataError(
-                f"{cache.path}: the validation split has {split.num_tokens} tokens, but one block needs "
+                f"{cache.path}: the validation split has {split.num_tokens} tokens, but one sequence needs "
                 f"{key}={self.context_length} tokens plus one. Prepare more data.validation_tokens, or set "
                 f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
             )

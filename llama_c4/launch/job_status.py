@@ -68,6 +68,6 @@ def _load_job_folder(folder: Path) -> tuple[Cluster, list[Stage]]:
     submissions = read_manifest(folder)
     if not submissions:
         raise CheckpointError(
-            f"{folder}: no jobs ({MANIFEST} is missing or empty). List job folders with `llama-c4 jobs [DIR]`."
+            f"{folder} has no jobs ({MANIFEST} is missing or empty). List job folders with `llama-c4 jobs [DIR]`."
         )
     return load_cluster(submissions[-1].cluster), list_submitted_stages(submissions)

@@ -123,7 +123,7 @@ def read_record(paths: SlotPaths) -> SlotRecord | None:
         return SlotRecord(**fields)
     except TypeError as error:
         raise CheckpointError(
-            f"{paths.record}: not a valid job record ({error}). Delete it to rerun the job."
+            f"{paths.record} is not a valid job record ({error}). Delete it to rerun the job."
         ) from error
 
 

@@ -29,7 +29,7 @@ from llama_c4.training_plan import TrainingPlan
 
 logger = get_logger(__name__)
 
-_WARNING = re.compile(r"(\[.*\] )?warning: ")
+_WARNING_PATTERN = re.compile(r"(\[.*\] )?warning: ")
 """Matches a warning message, with an optional `[run label]` prefix."""
 
 
@@ -128,7 +128,7 @@ class WarningSink:
         """Ignore the record."""
 
     def message(self, text: str) -> None:
-        if _WARNING.match(text):
+        if _WARNING_PATTERN.match(text):
             self._stream.write(f"{text}\n")
             self._stream.flush()
 

@@ -9,14 +9,14 @@ from datetime import timedelta
 from llama_c4.config.formatting import MISSING, format_value
 from llama_c4.runtime.atomic_io import format_bytes
 
-_SCALES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
+_MAGNITUDE_SUFFIXES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 
 
 def format_compact(value: float | None) -> str:
     """Format a count or rate with the suffix k, M, B or T, as in 408.1M. Values below 1000 have no suffix."""
     if value is None or not math.isfinite(value):
         return MISSING if value is None else f"{value:g}"
-    for scale, suffix in _SCALES:
+    for scale, suffix in _MAGNITUDE_SUFFIXES:
         # 999.95k would print as 1000.0k, so it gets the next suffix.
         if abs(value) >= scale * 0.99995:
             return f"{value / scale:.1f}".removesuffix(".0") + suffix
@@ -25,7 +25,7 @@ def format_compact(value: float | None) -> str:
 
 def format_tick(value: float) -> str:
     """Format an axis tick with a suffix and without rounding to one decimal, as in 1.25k."""
-    scale, suffix = next(((s, c) for s, c in _SCALES if abs(value) >= s), (1.0, ""))
+    scale, suffix = next(((s, c) for s, c in _MAGNITUDE_SUFFIXES if abs(value) >= s), (1.0, ""))
     return f"{value / scale:.6g}{suffix}"
 
 

@@ -112,7 +112,7 @@ def from_line(line: bytes) -> dict[str, Any]:
     value = _DECODER.decode(line.decode(json.detect_encoding(line), "surrogatepass"))
     if not isinstance(value, dict):
         raise ValueError(f"expected a JSON object, got {type(value).__name__}")
-    return from_strict(value) if _NONFINITE in line else value
+    return from_strict(value) if _NONFINITE_SUFFIX_BYTES in line else value
 
 
 def _reject_constant(constant: str) -> float:
@@ -121,4 +121,4 @@ def _reject_constant(constant: str) -> float:
 
 # Reading a sweep parses hundreds of thousands of lines, so the decoder is reused.
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant)
-_NONFINITE = NONFINITE_SUFFIX.encode()
+_NONFINITE_SUFFIX_BYTES = NONFINITE_SUFFIX.encode()

@@ -43,7 +43,7 @@ def _read_records(path: Path) -> list[Record]:
         lines = path.read_bytes().split(b"\n")
     except OSError as error:
         raise CheckpointError(
-            f"{path}: cannot be read ({error.strerror}). Expected a run folder with records."
+            f"{path} cannot be read ({error.strerror}). Expected a run folder with records."
         ) from error
     records: list[Record] = []
     for number, line in enumerate(lines[:-1], start=1):  # text after the last newline is still being written

@@ -72,7 +72,7 @@ class JsonlSink:
         try:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
         except OSError as error:
-            raise TrainingError(f"{path}: cannot be opened ({error.strerror})") from error
+            raise TrainingError(f"{path} cannot be opened ({error.strerror})") from error
         self._ends = list(self._find_row_ends(path.read_bytes()))
         self._truncate(self.rows)
 
@@ -136,7 +136,7 @@ class JsonlSink:
             os.fsync(self._descriptor)
             is_same_file = self.path.exists() and os.path.samestat(os.fstat(self._descriptor), self.path.stat())
         except OSError as error:
-            raise TrainingError(f"{self.path}: cannot be written ({error.strerror})") from error
+            raise TrainingError(f"{self.path} cannot be written ({error.strerror})") from error
         if not is_same_file:
             raise TrainingError(
                 f"{self.path} was removed or replaced while the run was writing it. Restore it and run the same "

@@ -99,9 +99,11 @@ class ArenaLayout:
         try:
             layout = cls.from_shapes({name: tuple(shape) for name, (_, shape) in value["places"].items()})
         except (KeyError, TypeError, ValueError) as error:
-            raise CheckpointError("the checkpoint's arena layout is corrupt") from error
+            raise CheckpointError(
+                "the checkpoint's parameter layout is corrupt. Resume from an earlier checkpoint."
+            ) from error
         if layout.to_json() != dict(value):
-            raise CheckpointError("the checkpoint's arena layout is incompatible with this version of llama_c4")
+            raise CheckpointError("the checkpoint's parameter layout is incompatible with this version of llama_c4")
         return layout
 
 
@@ -164,8 +166,8 @@ class Arena:
             view, grad = self.layout.view(self.parameters, name), self.layout.view(self.gradients, name)
             if not (_is_same_view(p, view) and p.grad is not None and _is_same_view(p.grad, grad)):
                 raise RuntimeError(
-                    f"{name} is no longer a view of its arena: the model was moved or cast, or its tensors were "
-                    "replaced. Copy values in place instead (load_state_dict without assign)."
+                    f"{name} is no longer a view of its flat buffer (arena): the model was moved or cast, or its "
+                    "tensors were replaced. Copy values in place instead (load_state_dict without assign)."
                 )
 
     def clear_gradients(self) -> None:

@@ -61,17 +61,17 @@ def compile_chunk_kernels(rows: int, vocab_size: int) -> ChunkKernels:
 
 
 def _row_losses(logits: Tensor, labels: Tensor) -> Tensor:
-    return _losses_and_probabilities(logits, labels)[0]
+    return _compute_losses_and_probabilities(logits, labels)[0]
 
 
 def _softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
-    losses, probabilities, is_label = _losses_and_probabilities(logits, labels)
+    losses, probabilities, is_label = _compute_losses_and_probabilities(logits, labels)
     gradient = (probabilities - is_label.to(probabilities.dtype)).masked_fill((labels == IGNORED).unsqueeze(1), 0)
     logits.copy_(gradient)
     return losses
 
 
-def _losses_and_probabilities(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def _compute_losses_and_probabilities(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Return the losses [rows], the probabilities [rows, V] and the one-hot label mask [rows, V]."""
     upcast = logits.to(torch.promote_types(logits.dtype, torch.float32))
     is_label = torch.arange(logits.shape[1], device=logits.device) == labels.unsqueeze(1)

@@ -139,7 +139,7 @@ class LanguageModel(nn.Module, ABC):
         # Module.to, .half, .cuda etc. all call _apply, which would detach the parameters from the arena.
         if self.is_in_arena:
             raise RuntimeError(
-                "cannot move or cast a model whose parameters are in an arena. Build the model with the desired "
-                "device and dtype instead."
+                "cannot move or cast a model whose parameters are in a flat buffer (arena). Build the model with the "
+                "desired device and dtype instead."
             )
         return super()._apply(fn, recurse)

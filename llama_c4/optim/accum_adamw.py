@@ -21,7 +21,7 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError
 from llama_c4.optim.base import check_optimizer_state, group_for_foreach
 
-SEMANTICS = "accum_adamw/1"
+UPDATE_RULE_VERSION = "accum_adamw/1"
 """Name and version of the update rule. Loading a state that was saved with a different value raises an error."""
 STATE_KEYS = ("exp_avg", "exp_avg_sq", "window_mean")
 """Per-parameter state tensors, each of the parameter's shape."""
@@ -57,7 +57,7 @@ class AccumAdamW(torch.optim.Optimizer):
             foreach: Use multi-tensor operations, which launch fewer kernels but need more temporary memory.
         """
         defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "window": window}
-        super().__init__(params, defaults | {"foreach": foreach, "semantics": SEMANTICS})
+        super().__init__(params, defaults | {"foreach": foreach, "semantics": UPDATE_RULE_VERSION})
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]

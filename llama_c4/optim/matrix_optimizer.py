@@ -25,7 +25,7 @@ from llama_c4.optim.gated_adam import gated_adam_
 from llama_c4.optim.muon_variants import MatrixRule
 from llama_c4.optim.orthogonalization import transpose_if_tall
 
-MOMENTS = ("exp_avg", "exp_avg_sq")
+MOMENT_KEYS = ("exp_avg", "exp_avg_sq")
 
 
 class MatrixOptimizer(torch.optim.Optimizer):
@@ -135,7 +135,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
             if not self.state[p]:
                 step_device = p.device if group["fused"] else torch.device("cpu")
                 step = torch.zeros((), dtype=torch.float32, device=step_device)
-                self.state[p] = {"step": step} | {key: torch.zeros_like(p) for key in MOMENTS}
+                self.state[p] = {"step": step} | {key: torch.zeros_like(p) for key in MOMENT_KEYS}
         return params
 
     def _step_gated_adam(self, group: dict[str, Any]) -> None:
@@ -144,7 +144,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
             state = self.state[p]
             state["step"] += 1
             gated_adam_(
-                *(p, cast("Tensor", p.grad), *(state[key] for key in MOMENTS)),
+                *(p, cast("Tensor", p.grad), *(state[key] for key in MOMENT_KEYS)),
                 n=int(state["step"]),
                 lr=group["lr"] * group["lr_ratio"],
                 **settings,
@@ -152,7 +152,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
 
     def _step_adamw(self, group: dict[str, Any]) -> None:
         params = self._init_adam_state(group)
-        exp_avgs, exp_avg_sqs, steps = ([self.state[p][key] for p in params] for key in (*MOMENTS, "step"))
+        exp_avgs, exp_avg_sqs, steps = ([self.state[p][key] for p in params] for key in (*MOMENT_KEYS, "step"))
         adamw(
             params,
             [p.grad for p in params if p.grad is not None],
@@ -179,7 +179,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
     def _state_shapes(self, entry: GroupedParameter) -> dict[str, tuple[int, ...]]:
         if entry.group["role"] == "matrix":
             return self._rule.shapes(entry.parameter)
-        return dict.fromkeys(MOMENTS, tuple(entry.parameter.shape))
+        return dict.fromkeys(MOMENT_KEYS, tuple(entry.parameter.shape))
 
 
 def _subtract(p: Tensor, x: Tensor, factor: float | Tensor) -> None:

@@ -91,7 +91,9 @@ def build_matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str,
         raise ConfigError(f"optim={optim.name}: the model has no matrix in {LAYER_PREFIX}*. Set optim=adamw.")
     groups = [group | {"role": "matrix", "weight_decay": optim.weight_decay} for group in groups]
     groups += (
-        _table_groups(others, optim.adam) if isinstance(optim, SpeedrunOptimConfig) else _adamw_groups(others, optim)
+        _build_table_groups(others, optim.adam)
+        if isinstance(optim, SpeedrunOptimConfig)
+        else _adamw_groups(others, optim)
     )
     return [group for group in groups if group["params"]]
 
@@ -114,7 +116,7 @@ def _adamw_options(config: NormsAdamWConfig) -> dict[str, Any]:
     return {"lr_ratio": config.lr_ratio, "betas": (config.beta1, config.beta2), "eps": config.eps}
 
 
-def _table_groups(parameters: Mapping[str, Tensor], table: AdamTableConfig) -> list[dict[str, Any]]:
+def _build_table_groups(parameters: Mapping[str, Tensor], table: AdamTableConfig) -> list[dict[str, Any]]:
     """Build one group for each entry of `optim.adam` that is in use."""
     entries = {
         name: next((entry for suffix, entry in ADAM_TABLE_ENTRIES.items() if name.endswith(suffix)), name)

@@ -38,11 +38,11 @@ MULTI_CHUNK_BATCH = (
     "training.micro_batch_size=264",
 )
 """A batch of two full loss chunks on a GPU plus a remainder, since the compiled kernel handles only full chunks."""
-DOCUMENTS = ("model.document_end=2", "model.vocab_size=256", "model.window_blocks=[1,2]")
+DOCUMENT_OVERRIDES = ("model.document_end=2", "model.vocab_size=256", "model.window_blocks=[1,2]")
 """Several documents per sequence and sliding-window layers, which are the cases that FlexAttention is used for."""
-GRAPH = ("runtime.cuda_graph=true",)
-AVERAGING = ("topology=packed4_awc", f"topology.num_workers={SEQUENCES}", "training.micro_batch_size=1")
-CHUNKED = ("runtime.loss=chunked", "runtime.compile=true")
+CUDA_GRAPH_OVERRIDES = ("runtime.cuda_graph=true",)
+AVERAGING_OVERRIDES = ("topology=packed4_awc", f"topology.num_workers={SEQUENCES}", "training.micro_batch_size=1")
+CHUNKED_LOSS_OVERRIDES = ("runtime.loss=chunked", "runtime.compile=true")
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,11 @@ CASES = (
     _build_attention_case("flash", *BFLOAT16),  # flash and cudnn have no float32 kernels
     _build_attention_case("cudnn", *BFLOAT16),
     ParityCase(
-        "attention=flex", "reference", "attention", ("runtime.attention=flex", "runtime.compile=true"), DOCUMENTS
+        "attention=flex",
+        "reference",
+        "attention",
+        ("runtime.attention=flex", "runtime.compile=true"),
+        DOCUMENT_OVERRIDES,
     ),
     ParityCase("loss=chunked", "plain", "loss", ("runtime.loss=chunked",)),
     ParityCase("optimizer_kernel=fused", "plain", "optimizer", ("runtime.optimizer_kernel=fused",)),
@@ -89,10 +93,16 @@ CASES = (
     ParityCase("transformers' model", "ours", "transformers", kind="transformers"),
     ParityCase("compiled", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS),
     ParityCase("compiled, full size", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS, kind="full_size"),
-    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, MULTI_CHUNK_BATCH),
-    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, (*MULTI_CHUNK_BATCH, *BFLOAT16)),
-    ParityCase("cuda_graph", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN)),
-    ParityCase("cuda_graph, averaging", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN, *AVERAGING)),
+    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED_LOSS_OVERRIDES, MULTI_CHUNK_BATCH),
+    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED_LOSS_OVERRIDES, (*MULTI_CHUNK_BATCH, *BFLOAT16)),
+    ParityCase("cuda_graph", "no graph", "cuda_graph", CUDA_GRAPH_OVERRIDES, (*AUTO_BACKENDS, *LONGER_RUN)),
+    ParityCase(
+        "cuda_graph, averaging",
+        "no graph",
+        "cuda_graph",
+        CUDA_GRAPH_OVERRIDES,
+        (*AUTO_BACKENDS, *LONGER_RUN, *AVERAGING_OVERRIDES),
+    ),
     ParityCase("precision=bfloat16", "configured", "bfloat16", BFLOAT16, is_bounded=False),
 )
 GROUPS = tuple(dict.fromkeys(row.group for row in CASES))

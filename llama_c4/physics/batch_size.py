@@ -18,7 +18,7 @@ from torch import Tensor
 from llama_c4.dynamics.estimators.gradient_noise import NoiseScale, noise_scale
 from llama_c4.physics.network import TanhNetwork
 
-SIZES, GAIN, LABEL_NOISE = (2, 16, 1), 2.0, 1.0
+LAYER_SIZES, GAIN, LABEL_NOISE = (2, 16, 1), 2.0, 1.0
 TARGET_LOSS_FRACTION = 0.03
 """Target loss as a fraction of the initial loss, excluding the irreducible label noise."""
 LARGEST_LR = 0.8
@@ -43,7 +43,7 @@ def count_updates_to_loss(batch_size: int, lrs: Sequence[float], *, replicas: in
     """
     rng = torch.Generator().manual_seed(seed)
     network, teacher = _build_student_and_teacher(rng, replicas=replicas * len(lrs))
-    x = torch.randn(NUM_TEST_EXAMPLES, SIZES[0], generator=rng)
+    x = torch.randn(NUM_TEST_EXAMPLES, LAYER_SIZES[0], generator=rng)
     labels = teacher(x)
     rates = torch.tensor(lrs).repeat_interleave(replicas)[:, None, None]
     losses = [_compute_losses(network, x, labels).view(len(lrs), replicas).mean(1)]
@@ -63,13 +63,13 @@ def measure_noise_scale_at_target(*, examples: int, seed: int = 0) -> NoiseScale
     """Measure the gradient noise scale, in examples, after noise-free training has just reached the target loss."""
     rng = torch.Generator().manual_seed(seed)
     network, teacher = _build_student_and_teacher(rng, replicas=1)
-    x = torch.randn(NUM_TEST_EXAMPLES, SIZES[0], generator=rng)
+    x = torch.randn(NUM_TEST_EXAMPLES, LAYER_SIZES[0], generator=rng)
     labels = teacher(x)
     target_loss = TARGET_LOSS_FRACTION * _compute_losses(network, x, labels)
     while _compute_losses(network, x, labels) > target_loss:
         _sgd_step(network, x[None], labels[None], torch.tensor(0.1 / NUM_TEST_EXAMPLES))
     inputs, noisy_labels = _sample_examples(teacher, (examples,), rng)
-    per_example = TanhNetwork(SIZES, rng, replicas=examples)  # one replica per example
+    per_example = TanhNetwork(LAYER_SIZES, rng, replicas=examples)  # one replica per example
     per_example.load_state_dict({name: w.expand(examples, *w.shape[1:]) for name, w in network.state_dict().items()})
     gradients = torch.autograd.grad(
         per_example.loss_sum(inputs[:, None], noisy_labels[:, None]), list(per_example.parameters())
@@ -80,13 +80,13 @@ def measure_noise_scale_at_target(*, examples: int, seed: int = 0) -> NoiseScale
 
 
 def _build_student_and_teacher(rng: torch.Generator, *, replicas: int) -> tuple[TanhNetwork, TanhNetwork]:
-    return TanhNetwork(SIZES, rng, replicas=replicas), TanhNetwork(SIZES, rng, gain=GAIN)
+    return TanhNetwork(LAYER_SIZES, rng, replicas=replicas), TanhNetwork(LAYER_SIZES, rng, gain=GAIN)
 
 
 @torch.no_grad()
 def _sample_examples(teacher: TanhNetwork, shape: tuple[int, ...], rng: torch.Generator) -> tuple[Tensor, Tensor]:
     """Sample inputs [*shape, inputs] and noisy labels [*shape]."""
-    x = torch.randn(*shape, SIZES[0], generator=rng)
+    x = torch.randn(*shape, LAYER_SIZES[0], generator=rng)
     return x, teacher(x) + LABEL_NOISE * torch.randn(shape, generator=rng)
 
 

@@ -25,9 +25,9 @@ RUNS: dict[str, dict[str, list[str]]] = {
     "edge_of_stability_adam": {f"lr {lr}": [*ADAM, f"optim.lr={lr}"] for lr in (0.0025, 0.005, 0.01)},
 }
 """Figure name → run label → optimizer overrides."""
-UPDATES, EVERY = 1500, 25
+UPDATES, MEASURE_EVERY = 1500, 25
 BATCH_SIZES = (4, 8, 16, 32, 64, 128, 256, 512)
-REPLICAS = 256
+NUM_REPLICAS = 256
 
 
 def build_optim_config(overrides: Sequence[str]) -> OptimConfig:
@@ -66,7 +66,9 @@ def main() -> None:
     for title, (name, overrides) in zip(titles, RUNS.items(), strict=True):
         runs = {}
         for label, optimizer_overrides in overrides.items():
-            runs[label] = list(track_sharpness(build_optim_config(optimizer_overrides), updates=UPDATES, every=EVERY))
+            runs[label] = list(
+                track_sharpness(build_optim_config(optimizer_overrides), updates=UPDATES, every=MEASURE_EVERY)
+            )
             second_half = [point.sharpness for point in runs[label][len(runs[label]) // 2 :]]
             print(
                 f"{name}  {label}: second half {min(second_half):.3f} to {max(second_half):.3f}, "
@@ -74,7 +76,7 @@ def main() -> None:
             )
         (out / f"{name}.png").write_bytes(render_custom_png(title, partial(draw_sharpness, runs=runs)))
     b_noise = measure_noise_scale_at_target(examples=4096).b_simple
-    updates = {size: count_updates_with_tuned_lr(size, b_noise=b_noise, replicas=REPLICAS) for size in BATCH_SIZES}
+    updates = {size: count_updates_with_tuned_lr(size, b_noise=b_noise, replicas=NUM_REPLICAS) for size in BATCH_SIZES}
     for size, count in updates.items():
         print(f"batch_size  B {size}: {count:.1f} updates, {count * size:.0f} examples")
     image = render_custom_png(

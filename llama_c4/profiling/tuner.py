@@ -54,7 +54,7 @@ EXTRA_SETTINGS = ("cuda_graph", "attention", "loss", "batch_workers", "threads",
 """Extra `runtime` settings, each tried with all its schema values. `compile_mode` is slow to try, so it is last."""
 SKIPPED_VALUES = ("auto", "math", "reference")
 """Values that are aliases or reference implementations, and so never the fastest."""
-THREADS = (1, 2, 4, 8, 16)
+THREAD_COUNTS = (1, 2, 4, 8, 16)
 
 
 def tune(
@@ -164,7 +164,7 @@ def _iter_variations(best: CandidateResult, overrides: Sequence[str]) -> Iterato
     for name in EXTRA_SETTINGS:
         key, values = f"runtime.{name}", [yaml.safe_load(choice) for choice in leaves()[f"runtime.{name}"][0].choices]
         if name == "threads":
-            values = [number for number in THREADS if number <= count_usable_cores() and device == "cpu"]
+            values = [number for number in THREAD_COUNTS if number <= count_usable_cores() and device == "cpu"]
         if key in user_keys or (name == "batch_workers" and not has_workers) or environment.get(name, "") is None:
             continue
         for value in values:

@@ -11,14 +11,14 @@ import yaml
 from llama_c4.config.formatting import escape_markdown
 from llama_c4.metrics.readers import read_lines
 
-LOSSES = {
+LOSS_DESCRIPTIONS = {
     "train": "training, mean over the last logging window",
     "training_sample": "sample of the training tokens",
     "validation": "validation, subset",
     "final_validation": "validation, full split",
 }
 """Record kind → row label in the card."""
-CONTENTS = {
+FILE_DESCRIPTIONS = {
     "dataset": "the fixed training set: token rows (inputs `row[:T]`, targets `row[1:]`) and attention segment ends",
     "RUN/config.json": "all settings; config.yaml has the same settings, for rerunning",
     "RUN/tokenizer.json": "the tokenizer, used by `llama-c4 generate`",
@@ -31,7 +31,7 @@ CONTENTS = {
     "RUN/token_losses": "step t: float16 [M, T] at the weights before the step; row k matches row k of `dataset/`",
     "RUN/checkpoints": "step t: weights after t steps, at which gradient t is taken; full checkpoint in resume_state/",
     "RUN/posthoc_curvature": "step t, at checkpoint t: eigenvalues and sharpness (`curvature_*.json`) and the loss "
-    "along the step (`line_*.json`), each for the full model and per block",
+    "along the step (`line_*.json`), each for the full model and per parameter block",
 }
 """Path → description. RUN is a placeholder for the run's folder."""
 ANALYSES = {
@@ -44,7 +44,7 @@ ANALYSES = {
 }
 """Analysis key → description."""
 TAGS = ["language-modeling", "training-dynamics", "llama-c4"]
-ROUNDING = {"bfloat16": "2^-8", "float32": "2^-24"}
+ROUNDING_ERRORS = {"bfloat16": "2^-8", "float32": "2^-24"}
 """Storage dtype → largest relative rounding error of a stored value."""
 
 
@@ -88,7 +88,7 @@ def format_run_section(folder: Path, card: DatasetCard) -> str:
     contents = [
         (f"`{path}`", description)
         for path, description in (
-            (path.replace("RUN", card.run), description) for path, description in CONTENTS.items()
+            (path.replace("RUN", card.run), description) for path, description in FILE_DESCRIPTIONS.items()
         )
         if (folder / path).exists()
     ]
@@ -104,7 +104,7 @@ def format_run_section(folder: Path, card: DatasetCard) -> str:
         parts.append(
             "To get the weights between two checkpoints, add the intervening updates to the earlier checkpoint. "
             f"Updates are stored in {card.stored_dtype}, with a relative error of at most "
-            f"{ROUNDING[card.stored_dtype]}.\n"
+            f"{ROUNDING_ERRORS[card.stored_dtype]}.\n"
         )
     return "\n".join(parts)
 
@@ -124,7 +124,7 @@ def write_analyses_card(folder: Path) -> None:
 def _read_last_losses(metrics: Path) -> Iterator[tuple[str, ...]]:
     """Yield a table row with the last loss of each record kind that the run logged."""
     last = {record["kind"]: record for record in read_lines(metrics, [])}
-    for kind, description in LOSSES.items():
+    for kind, description in LOSS_DESCRIPTIONS.items():
         if kind in last:
             yield description, f"{last[kind]['loss']:.4f}", str(last[kind]["update"])
 

@@ -37,7 +37,7 @@ from llama_c4.checkpoint.paths import (
 from llama_c4.checkpoint.weights import StoredWeights, load_weights
 from llama_c4.config.errors import CheckpointError
 
-RECORDS = (Path("metrics.jsonl"), SCALARS_FILE)
+RECORD_FILES = (Path("metrics.jsonl"), SCALARS_FILE)
 PLAIN_FILES = (Path("config.yaml"), Path("result.json"), UNITS_FILE)
 
 _STEP_FILE = re.compile(r"update_(\d+)(\.\w+)")
@@ -57,7 +57,7 @@ def copy_run(run_dir: Path, folder: Path) -> None:
     for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, *probe_sets)):
         (folder / file).parent.mkdir(exist_ok=True)
         shutil.copyfile(run_dir / file, folder / file)
-    for file in filter(lambda name: (run_dir / name).is_file(), RECORDS):
+    for file in filter(lambda name: (run_dir / name).is_file(), RECORD_FILES):
         (folder / file).parent.mkdir(exist_ok=True)
         complete_lines, _, _ = (run_dir / file).read_bytes().rpartition(b"\n")  # drop a truncated last line
         (folder / file).write_bytes(complete_lines + b"\n" if complete_lines else b"")

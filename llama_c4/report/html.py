@@ -125,7 +125,7 @@ def _read_runs(run_dirs: Sequence[Path]) -> list[RunSummary]:
     for folder in run_dirs:
         folder_runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
         if not folder_runs:
-            raise CheckpointError(f"{folder}: no run folder found. Pass a folder with a config.yaml, or its parent.")
+            raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
         runs |= {run.path: run for run in folder_runs}
     if not runs:
         raise CheckpointError("a report needs at least one run folder, such as outputs/demo")

@@ -31,7 +31,7 @@ def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
     columns = {name: {entry.recipe: entry for entry in ranking.entries}}
     if any(run.training_sample_loss is not None for run in runs):
         columns["training sample"] = _rank_by(recipes, lambda run: run.training_sample_loss)
-        columns["best subset loss"] = _rank_by(recipes, lambda run: run.best_subset_loss)
+        columns["min subset loss"] = _rank_by(recipes, lambda run: run.best_subset_loss)
     return join_markup(element("h2", "Results across seeds"), _render_table(recipes, columns))
 
 

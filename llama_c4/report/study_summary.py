@@ -48,7 +48,12 @@ IMPORTANT_KEYS = (
 """Fixed settings to list on the card, most important first. Results may not generalize to other values."""
 HEADER = ("setting", "best value", "Δ loss", "95% CI", "df", "p", "n", "result")
 IS_NUMERIC_COLUMN = (False, False, True, False, True, True, True, False)
-RESULTS = {"worse": "significantly worse", "equal": "equivalent", "undecided": "inconclusive", "observed": "not tested"}
+VERDICT_LABELS = {
+    "worse": "significantly worse",
+    "equal": "equivalent",
+    "undecided": "inconclusive",
+    "observed": "not tested",
+}
 LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "selection bias", "made by": "provenance"}
 """JSON key → its label on the card, for the keys whose label is different."""
 TABLE_CAPTION = (
@@ -69,7 +74,7 @@ def read_studies(folder: Path, *, noise: float | None = None, paired: bool | Non
     """
     runs = scan(folder)
     if not runs and read_question(folder) is None:
-        raise CheckpointError(f"{folder}: no run folder found. Pass a folder with a config.yaml, or its parent.")
+        raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
     groups = build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
     return [dataclasses.replace(study, sd=noise, paired=paired) for study in groups]
 
@@ -255,7 +260,7 @@ def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
 
 
 def _format_result(effect: SettingEffect) -> str:
-    return "worse (one run, no CI)" if effect.is_far else RESULTS[effect.verdict]
+    return "worse (one run, no CI)" if effect.is_far else VERDICT_LABELS[effect.verdict]
 
 
 def _build_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:

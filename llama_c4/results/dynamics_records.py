@@ -27,7 +27,7 @@ _CURVES = {
     "spectrum/trace": ("spectrum/grid", "spectrum/density"),
 }
 """Scalar key → names of the arrays that hold the curve measured with that scalar."""
-_SECANT = "secant/"
+_SECANT_PREFIX = "secant/"
 
 
 def load_dynamics(run: RunSummary) -> RunSummary:
@@ -69,7 +69,7 @@ def _split_secant_row(row: dict[str, Any]) -> list[dict[str, Any]]:
     A secant (the gradient difference across an update) needs the next gradient, so it is logged one update late.
     Secants exist only in full-batch runs, where all updates have the same number of tokens.
     """
-    if not (secant := {key: value for key, value in row.items() if key.startswith(_SECANT)}):
+    if not (secant := {key: value for key, value in row.items() if key.startswith(_SECANT_PREFIX)}):
         return [row]
     previous_update = row["update"] - 1
     previous_row = {

@@ -269,7 +269,7 @@ def read_run(run_dir: Path) -> RunSummary:
     if is_published(run_dir):
         return replace(read_run(as_run_folder(run_dir)), published=run_dir)
     if not (run_dir / "config.yaml").is_file():
-        raise CheckpointError(f"{run_dir}: not a run folder (no config.yaml). Pass the folder of a training run.")
+        raise CheckpointError(f"{run_dir} is not a run folder (no config.yaml). Pass the folder of a training run.")
     errors: list[str] = []
     status = read_json(run_dir / "status.json", errors)
     errors += status.get("read_errors", ())
@@ -299,7 +299,7 @@ def scan(folder: Path) -> list[RunSummary]:
         CheckpointError: The folder does not exist.
     """
     if not folder.is_dir():
-        raise CheckpointError(f"{folder}: not a folder. Pass the folder that contains the runs (run.output_dir).")
+        raise CheckpointError(f"{folder} is not a folder. Pass the folder that contains the runs (run.output_dir).")
     runs = [read_run(path) for path in _read_planned_runs(folder) or find_run_folders(folder)]
     _warn_about_foreign_runs(runs)
     return runs

@@ -178,7 +178,7 @@ def open_trained_cache(config: RunConfig, identity: str | None, *, checkpoint: P
         return cache
     differences = "".join(f"\n  {d}" for d in compare_cache(cache, config.data, vocab_size=config.model.vocab_size))
     raise CheckpointError(
-        f"{checkpoint}: trained on token cache {identity[:16]}…, but {cache.path} is cache "
+        f"{checkpoint} was trained on token cache {identity[:16]}…, but {cache.path} is cache "
         f"{cache.identity[:16]}…{differences and ', prepared with different settings:'}{differences}\n"
         f"Set data.cache_dir to the cache used for training{_format_rebuild_hint(config)}"
     )

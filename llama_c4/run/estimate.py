@@ -103,7 +103,7 @@ def check_optimizer(optim: OptimConfig) -> None:
 
 
 def describe_tuned_recipe(config: RunConfig) -> str:
-    """Describe the parts of the recipe that tuned settings depend on: the model shape and batch size.
+    """Describe the model shape and batch size, for comparison with `runtime.tuned_for`.
 
     The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
     """

@@ -155,7 +155,7 @@ class LoadedRun:
         """
         folder = find_run_folder(self.path)
         if folder is None:
-            raise CheckpointError(f"{self.path}: not inside a run folder; load the run folder to read its records")
+            raise CheckpointError(f"{self.path} is not inside a run folder; load the run folder to read its records")
         errors: list[str] = []
         rows = [dict(record) for record in read_lines(folder / "metrics.jsonl", errors)]
         for error in errors:

@@ -24,7 +24,7 @@ Settings = dict[str, Any]
 
 USABLE_MEMORY_FRACTION = 0.8
 """Fraction of the memory to plan for; the rest covers estimation error, fragmentation and the CUDA context."""
-MICRO_BATCH, BATCH_WORKERS, RECOMPUTE = "training.micro_batch_size", "runtime.batch_workers", "runtime.recompute"
+MICRO_BATCH, BATCH_WORKERS, RECOMPUTE_KEY = "training.micro_batch_size", "runtime.batch_workers", "runtime.recompute"
 EVALUATION_BATCH = "evaluation.batch_size"
 
 
@@ -136,7 +136,7 @@ def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings
     """Yield settings that save memory without changing the recipe, best first. The first is empty (no change)."""
     sequential = {BATCH_WORKERS: False} if runtime.batch_workers and num_workers(config.topology) else {}
     has_fixed_size = isinstance(config.trainer, FullBatchConfig) or num_data_shards(config.topology) > 1
-    for recompute in ({}, {RECOMPUTE: True}):
+    for recompute in ({}, {RECOMPUTE_KEY: True}):
         for size in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
             yield {**size, **recompute}
             yield {**size, **sequential, **recompute}

@@ -305,7 +305,7 @@ class _Pack:
             common.remove(max(common))
         if any(positions) and not common:
             names = ", ".join(str(member.run.folder.path) for member in self._active)
-            raise CheckpointError(f"{names}: no valid checkpoint at a common position; resume the runs separately")
+            raise CheckpointError(f"{names} have no valid checkpoint at a common position; resume the runs separately")
         for member in self._active:
             member.run.begin()
 

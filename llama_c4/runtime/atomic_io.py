@@ -234,16 +234,16 @@ def read_json(path: Path) -> Any:
     try:
         return json.loads(path.read_bytes())
     except OSError as error:
-        raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
+        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
     except ValueError as error:
         raise CheckpointError(
-            f"{path}: not valid JSON ({error}). It was modified after llama_c4 wrote it; restore the original."
+            f"{path} is not valid JSON ({error}). It was modified after llama_c4 wrote it; restore the original."
         ) from error
 
 
 def describe_write_error(path: Path, error: OSError, *, needed_bytes: int) -> str:
     """Format a write error. For a full disk, include the free space and, if known, the required space."""
-    reason = f"{path}: cannot be written ({error.strerror or error})"
+    reason = f"{path} cannot be written ({error.strerror or error})"
     if error.errno != errno.ENOSPC:  # the free space is irrelevant to other errors
         return reason
     try:
@@ -260,7 +260,7 @@ def _format_disk_full_hint(error: OSError) -> str:
 
 def describe_disk_error(error: OSError) -> str:
     """Format an error whose number is in `UNWRITABLE_ERRNOS`, with a hint on how to fix it."""
-    prefix = f"{error.filename}: " if error.filename else ""
+    prefix = f"{error.filename} " if error.filename else ""
     if error.errno in DISK_FULL_ERRNOS:
         return f"{prefix}cannot be written ({error.strerror}){_format_disk_full_hint(error)}"
     return f"{prefix}cannot be accessed ({error.strerror}); choose another path or change its permissions"

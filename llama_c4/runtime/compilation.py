@@ -23,7 +23,7 @@ logger = get_logger(__name__)
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 
-REQUIREMENTS = "gcc, the Python headers (Python.h, package python3-dev), and g++ for a CPU or Triton for a GPU"
+COMPILE_REQUIREMENTS = "gcc, the Python headers (Python.h, package python3-dev), and g++ for a CPU or Triton for a GPU"
 
 
 class CompilationError(ConfigError):
@@ -84,7 +84,7 @@ def can_compile(device: torch.device) -> bool:
         clear_shared_cache()
         logger.warning(
             f"runtime.compile=auto: using eager mode, which is slower, because torch.compile failed "
-            f"({_describe_failure(error)}). It needs {REQUIREMENTS}."
+            f"({_describe_failure(error)}). It needs {COMPILE_REQUIREMENTS}."
         )
         return False
     return True
@@ -148,7 +148,7 @@ def _call_with_error_handling(compiled: Callable[..., Tensor], *operands: Tensor
             else ""
         )
         raise CompilationError(
-            f"runtime.compile: torch.compile failed ({_describe_failure(error)}). It needs {REQUIREMENTS}. "
+            f"runtime.compile: torch.compile failed ({_describe_failure(error)}). It needs {COMPILE_REQUIREMENTS}. "
             f"To use eager mode, set runtime.compile=false.{cache_hint}"
         ) from error
 

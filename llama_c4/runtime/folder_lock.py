@@ -119,7 +119,7 @@ def _describe_lock_error(path: Path, error: OSError) -> str:
             f"{path}: the file system does not support locks ({error.strerror}). Set run.output_dir "
             "(or data.cache_dir for a cache) to a folder on a file system that does."
         )
-    return f"{path}: cannot be locked ({error.strerror}). Make the folder writable or choose another folder."
+    return f"{path} cannot be locked ({error.strerror}). Make the folder writable or choose another folder."
 
 
 def read_holder(path: Path) -> dict[str, Any]:

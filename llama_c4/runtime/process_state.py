@@ -18,7 +18,7 @@ from typing import Any
 
 from llama_c4.runtime.stop_signals import SIGNALS
 
-VARIABLES = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+RESTORED_ENV_VARS = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 """Environment variables that a run sets, directly or through torch."""
 
 _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
@@ -26,11 +26,11 @@ _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
 
 @contextmanager
 def library_call() -> Iterator[None]:
-    """Restore `random`, signal handlers, `VARIABLES`, `sys.path` and everything passed to `undo_after_call` on exit."""
+    """On exit, restore `random`, signal handlers, `RESTORED_ENV_VARS` and `sys.path`; see also `undo_after_call`."""
     with ExitStack() as stack:
         stack.callback(_cleanup.reset, _cleanup.set(stack))
         stack.callback(random.setstate, random.getstate())  # importing rich consumes random numbers
-        for name in VARIABLES:
+        for name in RESTORED_ENV_VARS:
             stack.callback(_restore_variable, name, os.environ.get(name))
         if "" not in sys.path:
             stack.callback(remove_if_present, sys.path, "")  # added by `config.class_path`

@@ -27,7 +27,7 @@ from llama_c4.studies.table_formats import Cell, Number, Table, render_table
 
 Facts = Iterator[tuple[str, str]]
 """(label, text) rows of the report."""
-_RESULTS = {"shown": "significant", "equal": "equivalent", "undecided": "inconclusive"}
+_VERDICT_LABELS = {"shown": "significant", "equal": "equivalent", "undecided": "inconclusive"}
 _NO_VARIANCE = (
     "no test: the variance across seeds is unknown. Add seeds, such as runtime.seed=43,44, or pass a known sd with "
     "--noise"
@@ -47,7 +47,7 @@ def build_table(comparison: Comparison) -> Table:
         result = "reference" if name == reference else "worse (one run, no CI)" if name in worse else "not tested"
         if contrast is not None:
             diff = contrast.difference.mean
-            result = _RESULTS[comparison.verdict(name)] + _format_caveats(comparison, name)
+            result = _VERDICT_LABELS[comparison.verdict(name)] + _format_caveats(comparison, name)
         counts = [Number(count, "d"), Number(len(comparison.study.losses[name]) - count, "d")]
         numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
         rows.append([name, *counts, *numbers, *build_contrast_cells(contrast), result])

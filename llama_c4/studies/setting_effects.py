@@ -30,7 +30,7 @@ from llama_c4.studies.ranking import Ranking, RankingEntry, rank_recipes
 from llama_c4.studies.study import LossTable
 
 Verdict = Literal["worse", "equal", "undecided", "observed"]
-_ASSIGNMENT = re.compile(r"(?<![^\s,])([^\s,=]+)=(\[[^]]*]|\([^)]*\)|[^\s,]+),?")
+_ASSIGNMENT_PATTERN = re.compile(r"(?<![^\s,])([^\s,=]+)=(\[[^]]*]|\([^)]*\)|[^\s,]+),?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -198,8 +198,8 @@ def _parse_names(names: Sequence[str]) -> dict[str, dict[str, Any]]:
     """
     parsed: dict[str, dict[str, Any]] = {}
     for name in names:
-        settings = {key: _parse_value(value) for key, value in _ASSIGNMENT.findall(name) if is_recipe_key(key)}
-        rest = " ".join(_ASSIGNMENT.sub("", name).split())
+        settings = {key: _parse_value(value) for key, value in _ASSIGNMENT_PATTERN.findall(name) if is_recipe_key(key)}
+        rest = " ".join(_ASSIGNMENT_PATTERN.sub("", name).split())
         parsed[name] = ({"recipe": rest} if rest else {}) | settings
     keys = find_differing_keys(list(parsed.values())) if len(set(map(frozenset, parsed.values()))) == 1 else []
     is_distinct = len(

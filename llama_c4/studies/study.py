@@ -114,7 +114,7 @@ def read_final_losses(paths: Sequence[Path]) -> LossTable:
     """
     runs_by_path = [[read_run(path)] if (path / "config.yaml").is_file() else scan(path) for path in paths]
     if empty := [path for path, runs in zip(paths, runs_by_path, strict=True) if not runs]:
-        raise CheckpointError(f"{empty[0]}: no run folder found. Pass a folder with a config.yaml, or its parent.")
+        raise CheckpointError(f"{empty[0]} contains no run folder. Pass a folder with a config.yaml, or its parent.")
     runs = list({run.path: run for group in runs_by_path for run in group}.values())
     _check_same_validation_split(runs)
     scope = _choose_scope(runs)

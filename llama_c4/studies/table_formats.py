@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from llama_c4.config.formatting import escape_markdown
 from llama_c4.metrics.formatting import align_columns, escape_control_characters
 
-_LATEX = str.maketrans(
+_LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
     | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "`": r"\textasciigrave{}"}
@@ -119,7 +119,7 @@ def _render_csv(table: Table) -> str:
 def _render_latex(table: Table) -> str:
     def escape(cell: Cell) -> str:
         if not isinstance(cell, Number):
-            return escape_control_characters(cell).translate(_LATEX).replace("--", "-{}-")
+            return escape_control_characters(cell).translate(_LATEX_ESCAPES).replace("--", "-{}-")
         text = str(cell).replace("inf", r"\infty").replace("%", r"\%").replace(",", "{,}")
         mantissa, _, exponent = text.partition("e")
         return rf"${mantissa} \times 10^{{{int(exponent)}}}$" if exponent else text and f"${text}$"

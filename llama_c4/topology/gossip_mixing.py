@@ -40,7 +40,7 @@ def mix_(arena: Tensor, round: Round, gamma: float | Tensor) -> None:
         if isinstance(round, Mean):
             _lerp_(chunk, chunk.mean(dim=0), gamma)  # all workers get a bitwise identical target
         elif isinstance(round, Neighbours):
-            _lerp_(chunk, _mean_of_peers(chunk, round), gamma * (1 - round.self_weight))
+            _lerp_(chunk, _average_peers(chunk, round), gamma * (1 - round.self_weight))
         else:
             _lerp_(chunk, _dense_mix(chunk, round), gamma)
 
@@ -80,7 +80,7 @@ def _lerp_(chunk: Tensor, target: Tensor, weight: float | Tensor) -> None:
         chunk.lerp_(target, weight)
 
 
-def _mean_of_peers(chunk: Tensor, round: Neighbours) -> Tensor:
+def _average_peers(chunk: Tensor, round: Neighbours) -> Tensor:
     """Compute Σ_k weight_k x_{peers_k} / Σ_k weight_k as a running mean, which is exact for identical peers."""
     (total, peers), *others = round.incoming
     mean = chunk.index_select(0, _peer_index(peers, chunk.device))

@@ -39,7 +39,7 @@ Capture = Callable[[Callable[[], None], Any], Callable[[], None]]
 
 def capture_cuda_graph(fn: Callable[[], None], pool: Any) -> Callable[[], None]:
     """Capture `fn` in a `torch.cuda.CUDAGraph` and return the replay function."""
-    gc.collect()  # uncollected garbage keeps autograd nodes alive; see `GraphRunner.side_stream`
+    gc.collect()  # uncollected garbage keeps autograd nodes alive; see `GraphRunner.use_side_stream`
     graph = torch.cuda.CUDAGraph()
     # The outer context restores the current stream, which a failed capture would leave switched.
     # thread_local allows the data loader thread to keep allocating during capture.
@@ -84,7 +84,7 @@ class GraphRunner:
 
         Returns:
             The result of `fn`, valid until the next replay. None if nothing was replayed; the caller must then run `fn`
-            eagerly inside `side_stream`.
+            eagerly inside `use_side_stream`.
 
         Raises:
             ConfigError: Capture failed and `log` is None.

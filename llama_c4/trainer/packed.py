@@ -305,7 +305,7 @@ class PackedEngine(AccumulatingEngine):
                 differ. The engine is left unchanged.
         """
         if ArenaLayout.from_json(state["layout"]) != self.arena.layout:
-            raise CheckpointError("the checkpoint's arena layout does not match this model")
+            raise CheckpointError("the checkpoint's parameter layout does not match this model")
         current = {"parameters": self.arena.parameters}
         check_tensors("arena", {"parameters": state["parameters"]}, current)
         if state["matrices"] != compute_matrices_digest(self._topology):

@@ -222,7 +222,7 @@ def _explain_failure(source: str, error: Exception) -> str:
         return f"{group}={name}: unknown choice. Available: {options}. For custom files, add --config-dir."
     if "BasicLauncherConf" in reason:
         reason += "; select a launcher with this setting, such as hydra/launcher=submitit_slurm"
-    return f"{source}: cannot be composed: {reason}"
+    return f"{source} cannot be composed: {reason}"
 
 
 def _summarize(error: Exception) -> str:

@@ -35,7 +35,7 @@ from llama_c4.config.yaml_io import explain_yaml_error, read_text
 GLOBAL_GROUPS = ("experiment", "sweep")
 """Groups whose files default to `# @package _global_`."""
 Names = list[str]
-_PACKAGE = re.compile(r"\s*#\s*@package:?\s+(\S+)\s*")
+_PACKAGE_DIRECTIVE = re.compile(r"\s*#\s*@package:?\s+(\S+)\s*")
 _APPLICATION_STATE = ("GlobalHydra", "JobRuntime", "VersionBase", "HydraConfig")
 """The singletons that belong to one Hydra application."""
 
@@ -118,11 +118,11 @@ class YamlFolder(ConfigSource):
             text = read_text(path)
             config = pickle.loads(_parse_yaml(text))
         except OSError as error:
-            raise ConfigError(f"{path}: cannot be read ({error.strerror or error})") from error
+            raise ConfigError(f"{path} cannot be read ({error.strerror or error})") from error
         except (YAMLError, OmegaConfBaseException, RecursionError, ValueError) as error:
             raise ConfigError(f"{path}: invalid YAML ({explain_yaml_error(error, text)}). Write KEY: VALUE.") from error
         if not isinstance(config, DictConfig) or (not text.strip() and group in group_choices()):
-            raise ConfigError(f"{path}: contains no settings. Write KEY: VALUE.")
+            raise ConfigError(f"{path} contains no settings. Write KEY: VALUE.")
 
         header = read_package(text) or ("_global_" if group in GLOBAL_GROUPS else None)
         package = header or (subfolder.replace("/", ".") if group == "hydra" else group)
@@ -185,7 +185,7 @@ def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:
 def read_package(text: str) -> str | None:
     """Return NAME from a `# @package NAME` line above a file's settings."""
     for line in text.splitlines():
-        if match := _PACKAGE.fullmatch(line):
+        if match := _PACKAGE_DIRECTIVE.fullmatch(line):
             return match[1]
         if line.strip() and not line.lstrip().startswith(("#", "---", "%")):
             return None

@@ -26,7 +26,7 @@ UNSET_DIR = "."
 RUN_DIRS, SWEEP_DIRS = ("hydra.run.dir",), ("hydra.sweep.dir", "hydra.sweep.subdir")
 _READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
 _READ_ONLY_REASON = "is set by Hydra and cannot be changed. Remove it."
-_PLUGINS = ("hydra.launcher", "hydra.sweeper")
+_PLUGIN_KEYS = ("hydra.launcher", "hydra.sweeper")
 """Nodes whose keys are validated by the selected plugin."""
 
 
@@ -59,11 +59,11 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
     if override.prefix == "~":
         delete_key(config, override)
         return
-    if key in _PLUGINS and not isinstance(value, dict):
+    if key in _PLUGIN_KEYS and not isinstance(value, dict):
         raise ConfigError(f"{text}: this is a config group. Use {key.replace('.', '/')}={override.value}.")
     if key.startswith(f"{SWEEP_PARAMS}."):  # the keys of this dictionary contain dots
         key, value = SWEEP_PARAMS, {key.removeprefix(f"{SWEEP_PARAMS}."): value}
-    allows_new_keys = key.startswith(tuple(f"{node}." for node in (*_PLUGINS, "hydra.job.env_set")))
+    allows_new_keys = key.startswith(tuple(f"{node}." for node in (*_PLUGIN_KEYS, "hydra.job.env_set")))
     OmegaConf.set_struct(config.hydra, not override.prefix)  # `+` extends dictionaries, but not Hydra's dataclasses
     try:
         if key == SWEEP_PARAMS and config.hydra.sweeper.get("params") is None:

@@ -34,8 +34,8 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
     or was added with `+`, unless its name resembles a built-in setting.
 
     Returns:
-        The names of the rejected nodes, which validation reports as unknown settings, and the error messages for the
-        accepted nodes.
+        The names of the rejected nodes, which validation reports as unknown settings, and the errors within the
+        remaining nodes: overrides that lack `+`, and files that lack `# @package _global_`.
     """
     names = list_extra_nodes(composition.config)
     if not names:
@@ -44,8 +44,8 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
     # An interpolation in a config file counts as a use even if it is overridden.
     settings = [item for file in files for item in file.settings.items()]
     settings += [(override.key, override.value) for override in (*request.task, *request.hydra)]
-    # A variable named like a setting that affects results does not count as used if only run names or logging refer to
-    # it. For example, a top-level `seed` would label the runs without setting runtime.seed.
+    # A top-level `seed` that is used only in run.name would label the runs without setting runtime.seed. So if a
+    # variable is named like a setting that affects results, ignore references from run.*, hydra.* and logging.*.
     recipe_names = {key.rpartition(".")[2] for key, (leaf, *_) in leaves().items() if leaf.kind == "recipe"}
     referenced = {
         name

@@ -25,7 +25,7 @@ PLUGIN_PACKAGES = {
     **{name: f"hydra-{name}-sweeper" for name in ("ax", "nevergrad")},
 }
 """Choice of one of Hydra's groups → the package that provides it."""
-_ENTRY = re.compile(r"(override )?\s*/?(\w+)\s*[:=]\s*([^\s_/$\[][^/.]*)")
+_DEFAULTS_ENTRY_PATTERN = re.compile(r"(override )?\s*/?(\w+)\s*[:=]\s*([^\s_/$\[][^/.]*)")
 """An entry of a defaults list that selects one file of a top-level group."""
 
 
@@ -62,7 +62,7 @@ def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> 
         return
     for entry in entries:
         text = ": ".join(map(format_value, *entry.items())) if isinstance(entry, dict) else str(entry)
-        if not (match := _ENTRY.fullmatch(text)):
+        if not (match := _DEFAULTS_ENTRY_PATTERN.fullmatch(text)):
             continue
         is_override, group, choice = match.groups()
         is_custom = any((folder / parent / group).is_dir() for folder in folders for parent in ("", file_group))

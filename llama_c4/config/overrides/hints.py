@@ -20,13 +20,13 @@ PRESET_KEYS = {
     "packed_total_tokens": "training.total_tokens",
     "packed_epoch_tokens": "training.epoch_tokens",
 }
-_SPACED = re.compile(r"(?<![^\0])[^\0]*(?:(?:\0[=,]\0?|[=,]\0)(?![^\0]*=)[^\0]+)+")
+_SPACED_OVERRIDE_PATTERN = re.compile(r"(?<![^\0])[^\0]*(?:(?:\0[=,]\0?|[=,]\0)(?![^\0]*=)[^\0]+)+")
 """NUL-separated arguments that would be one override without the spaces around `=` or `,`."""
 
 
 def explain_spaces(arguments: Sequence[str]) -> list[str]:
     """Explain each override that the shell split at spaces, such as `optim.lr = 1e-3`."""
-    splits = [match.split("\0") for match in _SPACED.findall("\0".join(arguments))]
+    splits = [match.split("\0") for match in _SPACED_OVERRIDE_PATTERN.findall("\0".join(arguments))]
     return [f"{' '.join(parts)}: remove the spaces around = and commas: {''.join(parts)}" for parts in splits]
 
 

@@ -14,8 +14,8 @@ ALTERNATIVES = {
     "the warm-up": ("lr_schedule.warmup_steps", "lr_schedule.warmup_fraction"),
 }
 """Quantity → the alternative keys that can set it."""
-TOKENIZER = "data.tokenizer"
-REVISION = "data.tokenizer_revision"
+TOKENIZER_KEY = "data.tokenizer"
+REVISION_KEY = "data.tokenizer_revision"
 
 
 def list_keys_to_unset(given: Mapping[str, Any]) -> list[str]:
@@ -26,9 +26,9 @@ def list_keys_to_unset(given: Mapping[str, Any]) -> list[str]:
     Args:
         given: Dotted key → value. A null value unsets nothing. Conflicts are reported by `check_exactly_one`.
     """
-    tokenizer = given.get(TOKENIZER)
+    tokenizer = given.get(TOKENIZER_KEY)
     is_unversioned = isinstance(tokenizer, str) and not is_on_hub(tokenizer.strip("'\""))
-    return [REVISION] * (is_unversioned and REVISION not in given) + [
+    return [REVISION_KEY] * (is_unversioned and REVISION_KEY not in given) + [
         key
         for keys in ALTERNATIVES.values()
         if any(given.get(key) is not None for key in keys)

@@ -16,7 +16,7 @@ from llama_c4.config.formatting import format_value, reveal_confusable_character
 
 UNKNOWN_KEY = "unexpected_keyword_argument"
 """Pydantic's error type for a key that a dataclass does not have."""
-_SUFFIXES = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
+_SUFFIX_MULTIPLIERS = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
 _NEEDS_QUOTES = re.compile(r"[-+]?[0-9.]+([eE][-+]?[0-9]+)?|true|false|null|\s.*|.*\s|", re.IGNORECASE | re.DOTALL)
 """A string that YAML would read differently without quotes."""
 
@@ -74,7 +74,7 @@ def _suggest_fix(leaf: Leaf, value: Any, *, is_override: bool) -> str:
     if int in leaf.types and (
         abbreviated := re.fullmatch(r"(\d{1,18}(?:\.\d{0,18})?)([KMGBT])", str(value), re.IGNORECASE)
     ):
-        value = float(Fraction(abbreviated[1]) * _SUFFIXES[abbreviated[2].upper()])
+        value = float(Fraction(abbreviated[1]) * _SUFFIX_MULTIPLIERS[abbreviated[2].upper()])
     if isinstance(value, float) and value.is_integer() and int in leaf.types and abs(value) < 1e18:
         return f"Write it in digits: {leaf.key}={int(value)}"
     if isinstance(value, str) and (similar := get_close_matches(value, leaf.choices, n=1)):

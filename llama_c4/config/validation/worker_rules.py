@@ -86,7 +86,7 @@ def check_worker_streams(config: RunConfig) -> Iterator[str]:
     elif topology.streams != "separate" and isinstance(seed, tuple):
         yield (
             f"runtime.seed={format_value(seed)}: "
-            f"topology.streams={topology.streams} uses one stream and needs a single seed. "
+            f"topology.streams={topology.streams} uses one data order and needs a single seed. "
             f"Set runtime.seed={seed[0] if seed else 'NUMBER'}, or topology.name=identity topology.streams=separate."
         )
 

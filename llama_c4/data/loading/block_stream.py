@@ -28,9 +28,9 @@ _IDENTITY_LABELS = {
     "context_length": "model.context_length",
     "shuffle_group_size": "data.shuffle_group_size",
     "buffer_size_mib": "data.buffer_size_mib",
-    "total_blocks": "the token budget in blocks (which determines the order of loader v1)",
+    "total_blocks": "the token budget in sequences (which determines the order of loader v1)",
     "seed": "runtime.data_seed or, if unset, runtime.seed",
-    "pass_blocks": "the number of blocks per pass (data.passes), which grows with the cache,",
+    "pass_blocks": "the number of sequences per pass (data.passes), which grows with the cache,",
 }
 
 # Tokens per read call; few enough that a cancelled prefetch stops within milliseconds.
@@ -108,11 +108,9 @@ class ShuffledStream:
             DataError: The tokens cannot be read. This also closes the stream.
         """
         if self._closed:
-            raise ValueError("the block stream is closed")
+            raise ValueError("the data loader is closed")
         if first < 0 or count < 1 or first + count > self.capacity:
-            raise ValueError(
-                f"blocks [{first}, {first + count}) are out of range: the stream has {self.capacity} blocks"
-            )
+            raise ValueError(f"sequences [{first}, {first + count}) are out of range: the loader has {self.capacity}")
         try:
             return self._gather(first, count)
         except BaseException:
@@ -166,7 +164,7 @@ class ShuffledStream:
             identity.pop("pass_blocks", None)
         if mismatched := sorted(state.keys() ^ {*identity, "cursor"}):
             raise CheckpointError(
-                f"the checkpoint's stream state does not match loader v{version}; unexpected or missing keys: "
+                f"the checkpoint's data loader state does not match loader v{version}; unexpected or missing keys: "
                 f"{', '.join(mismatched)}"
             )
         for key, current in identity.items():
@@ -178,7 +176,7 @@ class ShuffledStream:
         cursor = state["cursor"]
         if type(cursor) is not int or not 0 <= cursor <= self.capacity:
             raise CheckpointError(
-                f"the checkpoint's stream cursor {cursor!r} is outside the {self.capacity} blocks of the stream"
+                f"the checkpoint's data cursor {cursor!r} is outside the loader's {self.capacity} sequences"
             )
 
     def _restore_pass_length(self, pass_blocks: int) -> None:
@@ -188,7 +186,7 @@ class ShuffledStream:
             return
         if truncated_order.capacity < self._num_positions:
             raise CheckpointError(
-                f"the run needs {self._num_positions} blocks, but each pass covers only the {pass_blocks} blocks that "
+                f"the run needs {self._num_positions} sequences, but each pass covers only the {pass_blocks} that "
                 f"the cache had when the run started. Set data.passes={-(-self._num_positions // pass_blocks)}, or "
                 "start a new run."
             )

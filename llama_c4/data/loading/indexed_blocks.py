@@ -1,4 +1,4 @@
-"""Read the blocks (sequences of T targets) of a split by index, without shuffling.
+"""Read a split's blocks (sequences of `context_length` targets) by index, without shuffling.
 
 Validation reads its data this way. Unlike in training, a partial final block is padded and included.
 """
@@ -96,19 +96,21 @@ def _read_rows(
     num_blocks = count_blocks_with_remainder(split, context_length)
     if blocks.size and (blocks.min() < 0 or blocks.max() >= num_blocks):
         raise IndexError(
-            f"blocks {blocks.min()} to {blocks.max()} exceed the {num_blocks} blocks of the {split.name} split "
+            f"indices {blocks.min()} to {blocks.max()} exceed the {num_blocks} sequences of the {split.name} split "
             f"({split.num_tokens} tokens, context_length {context_length})"
         )
     rows = np.zeros((len(blocks), context_length + 1), dtype=np.uint16)
-    starts = blocks * split.block_stride(context_length)
-    num_targets = np.minimum(context_length, split.num_tokens - 1 - starts)
-    starts_read = np.diff(blocks, prepend=blocks[:1] - 2) != 1
-    starts_read[:: max(1, _READ_TOKENS // context_length)] = True  # avoids a second copy of a large fixed set
-    read_starts = np.flatnonzero(starts_read)
-    for first, end in zip(read_starts, np.append(read_starts, len(blocks))[1:], strict=True):
-        begin = int(starts[first])
-        tokens = split.read(begin, int(starts[end - 1] + num_targets[end - 1]) + 1 - begin)
-        for row, start, count in zip(rows[first:end], starts[first:end] - begin, num_targets[first:end], strict=True):
+    token_offsets = blocks * split.block_stride(context_length)
+    num_targets = np.minimum(context_length, split.num_tokens - 1 - token_offsets)
+    is_first_in_read = np.diff(blocks, prepend=blocks[:1] - 2) != 1
+    is_first_in_read[:: max(1, _READ_TOKENS // context_length)] = True  # avoids a second copy of a large fixed set
+    first_rows = np.flatnonzero(is_first_in_read)
+    for first, end in zip(first_rows, np.append(first_rows, len(blocks))[1:], strict=True):
+        begin = int(token_offsets[first])
+        tokens = split.read(begin, int(token_offsets[end - 1] + num_targets[end - 1]) + 1 - begin)
+        for row, start, count in zip(
+            rows[first:end], token_offsets[first:end] - begin, num_targets[first:end], strict=True
+        ):
             row[: count + 1] = tokens[start : start + count + 1]
     return rows, num_targets
 

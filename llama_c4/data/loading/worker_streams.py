@@ -75,7 +75,7 @@ class SeparateStreams:
         """Raise CheckpointError unless each worker's stream matches its saved state."""
         saved = state.get("workers")
         if not isinstance(saved, list) or len(saved) != len(self._streams):
-            raise CheckpointError(f"the checkpoint's stream state does not match {len(self._streams)} workers")
+            raise CheckpointError(f"the checkpoint's data loader state does not match {len(self._streams)} workers")
         for stream, stream_state in zip(self._streams, saved, strict=True):
             stream.check_state(stream_state)
 

@@ -20,7 +20,7 @@ from llama_c4.data.split_overlap import Overlap, measure_overlap
 from llama_c4.runtime.atomic_io import atomic_write, format_strict_json, move, sync_folder
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock
 
-_JOURNAL = "progress.json"
+_JOURNAL_FILE = "progress.json"
 TEXT_CACHE_FOLDER = "text"
 """Subfolder for the intermediate tokenized corpus, which is the input of sequence packing."""
 
@@ -43,7 +43,7 @@ class WorkingFolder:
     def was_started_with(self, settings: dict[str, Any]) -> bool:
         """Check whether the folder contains an interrupted preparation with exactly these settings."""
         try:
-            return json.loads((self.path / _JOURNAL).read_bytes())["settings"] == settings
+            return json.loads((self.path / _JOURNAL_FILE).read_bytes())["settings"] == settings
         except (OSError, ValueError, KeyError, TypeError):
             return False
 
@@ -58,7 +58,7 @@ class WorkingFolder:
         """
         expected = {"settings": settings, "base": base}
         try:
-            self._journal = json.loads((self.path / _JOURNAL).read_bytes())
+            self._journal = json.loads((self.path / _JOURNAL_FILE).read_bytes())
             can_resume = (
                 all(self._journal.get(key) == value for key, value in expected.items()) and self._verify_shards()
             )
@@ -126,14 +126,14 @@ class WorkingFolder:
         """
         manifest = {**manifest, "identity": compute_manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
-        self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL})
+        self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL_FILE})
         with translate_write_errors(self._cache_path):
             if (self._cache_path / MANIFEST).exists():
                 self._move_into_cache(shards, manifest)
             else:
                 _write_json(self.path / MANIFEST, manifest)
                 move(self.path, self._cache_path)
-                for name in (_JOURNAL, LOCK_FILE):
+                for name in (_JOURNAL_FILE, LOCK_FILE):
                     (self._cache_path / name).unlink(missing_ok=True)
         return TokenCache.open(self._cache_path)
 
@@ -186,7 +186,7 @@ class WorkingFolder:
 
     def _save(self, journal: dict[str, Any]) -> None:
         """Write the journal, and update the copy in memory only if the write succeeds."""
-        _write_json(self.path / _JOURNAL, journal)
+        _write_json(self.path / _JOURNAL_FILE, journal)
         self._journal = journal
 
     def _clear(self, keep: Collection[str] = ()) -> None:

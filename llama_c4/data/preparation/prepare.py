@@ -100,7 +100,7 @@ def prepare(
             _save_source_locations(path, data)
     if cache.train.num_blocks(context_length) == 0:
         raise DataError(
-            f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one block of "
+            f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one sequence of "
             f"model.context_length={context_length} targets. Use more text or a shorter context."
         )
     return cache

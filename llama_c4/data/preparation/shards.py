@@ -259,5 +259,5 @@ def translate_write_errors(path: Path) -> Iterator[None]:
                 "run the same command again."
             ) from error
         raise DataError(
-            f"{path}: cannot be written ({error.strerror or error}). Choose another data.cache_dir."
+            f"{path} cannot be written ({error.strerror or error}). Choose another data.cache_dir."
         ) from error

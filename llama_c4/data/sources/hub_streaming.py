@@ -228,9 +228,9 @@ def _format_error(name: str, num_rows: int, error: Exception) -> str:
     if not num_rows and class_names & _CONNECTION_ERRORS:
         return f"{name}: the Hugging Face Hub cannot be reached ({_find_connection_failure(error)}). {_OFFLINE_HINT}"
     if not num_rows:
-        return f"{name}: cannot be read from the Hub ({cause}). {_OFFLINE_HINT}"
+        return f"{name} cannot be read from the Hub ({cause}). {_OFFLINE_HINT}"
     return (
-        f"{name}: the stream failed after row {num_rows} ({cause}). Run the same command to resume from the last "
+        f"{name}: the download failed after row {num_rows} ({cause}). Run the same command to resume from the last "
         f"full shard. {_OFFLINE_HINT}"
     )
 

@@ -183,7 +183,7 @@ def format_skip_counts(kinds: Mapping[str, int]) -> str:
 
 LONG_STRING_BYTES = 1 << 20
 # Matches a bounded chunk of a string literal. A chunk never ends inside a character, an escape or a surrogate pair.
-_CHUNK = re.compile(
+_CHUNK_PATTERN = re.compile(
     rb'(?:[^"\\]{1,256}[\x80-\xbf]{0,3}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,256}', re.DOTALL
 )
 
@@ -199,14 +199,14 @@ def extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
     copied_until = position = 0
     while start := source.find(b'"', position) + 1:
         end = start
-        while chunk := _CHUNK.match(source, end):
+        while chunk := _CHUNK_PATTERN.match(source, end):
             end = chunk.end()
         position = end + 1
         if end - start < LONG_STRING_BYTES:
             continue
         placeholder, text = uuid.uuid4().hex, io.BytesIO()
         replacement = placeholder.encode()
-        for chunk in _CHUNK.finditer(source, start, end):
+        for chunk in _CHUNK_PATTERN.finditer(source, start, end):
             try:
                 text.write(json.loads(f'"{chunk[0].decode()}"').encode())
             except ValueError:

@@ -66,7 +66,7 @@ def _normalize(path: Path, text: bytes) -> bytes:
         utf8.validate(text)
     except UnicodeDecodeError as error:
         raise DataError(
-            f"{path}: the file is not UTF-8 (byte {error.start:,} is 0x{text[error.start]:02X}). Convert it: "
+            f"{path} is not UTF-8 (byte {error.start:,} is 0x{text[error.start]:02X}). Convert it: "
             "iconv -f WINDOWS-1252 -t UTF-8"
         ) from None
     return text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").rstrip()

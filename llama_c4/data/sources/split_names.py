@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 
 File = TypeVar("File", bound=str | PurePath)
 
-_KEYWORDS = {
+_SPLIT_KEYWORDS = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
@@ -60,7 +60,7 @@ def infer_split(name: str) -> str | None:
     exact, partial = None, None
     for component in PurePath(name.lower()).parts:
         words = [word.removesuffix("set") for word in _DELIMITERS.split(component)]
-        splits = [_KEYWORDS[word] for word in words if word in _KEYWORDS]
+        splits = [_SPLIT_KEYWORDS[word] for word in words if word in _SPLIT_KEYWORDS]
         if splits:
             partial = splits[-1]
             exact = partial if _is_bare_keyword(component) else exact
@@ -77,14 +77,14 @@ def compute_relative_names(files: Sequence[File]) -> dict[File, str]:
 def _is_bare_keyword(name: str) -> bool:
     """Check whether a component of the path has only split keywords and numbers, like `val-00001-of-00002.jsonl`."""
     stems = (set(_DELIMITERS.split(part.partition(".")[0])) - {"", "of"} for part in PurePath(name.lower()).parts)
-    return any(stem and stem <= _KEYWORDS.keys() for stem in stems)
+    return any(stem and stem <= _SPLIT_KEYWORDS.keys() for stem in stems)
 
 
 def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
     """Find split keywords in names that are otherwise equal, such as `TinyTrain.txt` and `TinyValid.txt`."""
     groups: dict[tuple[str, str], dict[File, str]] = {}
     for file, name in names.items():
-        for keyword, split in _KEYWORDS.items():
+        for keyword, split in _SPLIT_KEYWORDS.items():
             prefix, match, suffix = re.sub(r"\d+", "", name.lower()).rpartition(keyword)
             if match:
                 groups.setdefault((prefix, suffix), {})[file] = split

@@ -83,7 +83,7 @@ def translate_read_errors(path: Path | str) -> Iterator[None]:
         if getattr(error, "errno", None) is None:
             raise DataError(_format_corrupt_archive(path, error)) from error
         raise DataError(
-            f"{cast('OSError', error).filename or path}: cannot be read ({cast('OSError', error).strerror or error}). "
+            f"{cast('OSError', error).filename or path} cannot be read ({cast('OSError', error).strerror or error}). "
             "Make it a readable file, or select other files with data.files and data.validation_files."
         ) from error
 
@@ -132,13 +132,9 @@ def check_file(path: Path, text_format: TextFormat) -> None:
     with translate_read_errors(path), path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     if text_format.plain and strip_compression_suffix(path.name).endswith((".csv", ".tsv")):
-        raise DataError(
-            f"{path}: the file is a CSV or TSV table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}"
-        )
+        raise DataError(f"{path} is a CSV or TSV table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}")
     if path.suffix == ".bin" and b"\0" in head and not _detect_container(head):
-        raise DataError(
-            f"{path}: the file is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}"
-        )
+        raise DataError(f"{path} is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}")
     if not _detect_container(head):
         _check_head(path, head, text_format)
 
@@ -221,7 +217,7 @@ def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
     if problem is None and b"\0" in head and json.detect_encoding(head[:4]) == "utf-8":
         problem = "neither text nor a known archive"
     if problem is not None:
-        raise DataError(f"{path}: the file is {problem}{_GLOB_HINT}")
+        raise DataError(f"{path} is {problem}{_GLOB_HINT}")
 
 
 def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iterator[object]:
@@ -236,7 +232,7 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
         _check_head(path, head, text_format)
     stream = io.BufferedReader(_decompress(file, container), _LINE_BUFFER_BYTES)
     if container and not stream.peek(1):
-        raise DataError(f"{path}: the file is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
+        raise DataError(f"{path} is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
     lines = _read_utf8_lines(path, stream)
     first_line = next((line for line in lines if text_format.plain or line.strip()), b"")
     if text_format.plain and not _has_rows(path, first_line):
@@ -274,7 +270,7 @@ def _read_utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[byt
         stream.read(3)
     if encoding.startswith("utf-8"):
         if b"\0" in head:
-            raise DataError(f"{path}: the file contains binary data; expected text, JSON, parquet or Arrow.")
+            raise DataError(f"{path} contains binary data; expected text, JSON, parquet or Arrow.")
         yield from _assemble_lines(partial(stream.readline, _LINE_BUFFER_BYTES))
         return
     try:
@@ -341,13 +337,13 @@ def _read_table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) 
         for batch, fraction in _read_record_batches(path, kind, text_field):
             names = batch.schema.names
             if names.count(text_field) > 1:
-                raise DataError(f"{path}: the file has several columns named {text_field}. Keep only one.")
+                raise DataError(f"{path} has several columns named {text_field}. Keep only one.")
             if text_field in names:
                 yield from batch.select([text_field]).to_pylist()
             else:
                 yield from itertools.repeat(SkippedRow("missing_text", names), batch.num_rows)
             file.read_up_to(int(size * fraction))
     except UnicodeDecodeError as error:
-        raise DataError(f"{path}: the file contains text that is not UTF-8 ({error}). Convert it to UTF-8.") from None
+        raise DataError(f"{path} contains text that is not UTF-8 ({error}). Convert it to UTF-8.") from None
     except pyarrow.ArrowException as error:
         raise DataError(_format_corrupt_archive(path, error)) from error

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import tokenizers
 
-REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
+REPLACEMENT_CHAR = "\N{REPLACEMENT CHARACTER}"
 _BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
 
 
@@ -40,10 +40,10 @@ def stream_text(tokenizer: tokenizers.Tokenizer, ids: Iterable[int], prompt: Seq
     for group in group_tokens(ids):
         pending += group
         text = join(context + pending)[len(join(context)) if context else 0 :]
-        if text and not text.endswith(REPLACEMENT):
+        if text and not text.endswith(REPLACEMENT_CHAR):
             yield text
             context, pending, text = pending, [], ""
-    if text := text.rstrip(REPLACEMENT):
+    if text := text.rstrip(REPLACEMENT_CHAR):
         yield text
 
 

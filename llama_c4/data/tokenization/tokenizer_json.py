@@ -16,8 +16,8 @@ Settings = Mapping[str, Any]
 
 # GPT-2's byte-to-character map, without the 13 bytes that never occur in UTF-8. Visible bytes map to themselves, and
 # the other 68 to U+0100 and up.
-_VISIBLE = {*range(33, 127), *range(161, 173), *range(174, 256)} - {0xC0, 0xC1, *range(0xF5, 0x100)}
-BYTE_ALPHABET = {*map(chr, [*_VISIBLE, *range(256, 256 + 68)])}
+_PRINTABLE_BYTES = {*range(33, 127), *range(161, 173), *range(174, 256)} - {0xC0, 0xC1, *range(0xF5, 0x100)}
+BYTE_ALPHABET = {*map(chr, [*_PRINTABLE_BYTES, *range(256, 256 + 68)])}
 
 
 def as_utf8(data: bytes) -> bytes:

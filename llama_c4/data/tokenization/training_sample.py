@@ -21,10 +21,12 @@ DISTINCT_WORD_BYTES = 6_000_000
 
 _PIECE_LENGTH = 1 << 14
 # The byte-level pre-tokenizer splits here too, so these cuts do not change the word counts.
-_BOUNDARY = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
+_BOUNDARY_PATTERN = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
 # Approximates the pre-tokenizer's words. BPE training is quadratic in word length, so the length is capped.
 _MAX_WORD_LENGTH = 1024
-_WORD = re.compile("|".join(f"{kind}{{1,{_MAX_WORD_LENGTH}}}" for kind in (r" ?[^\W\d]", r" ?\d", r" ?[^\w\s]", r"\s")))
+_WORD_PATTERN = re.compile(
+    "|".join(f"{kind}{{1,{_MAX_WORD_LENGTH}}}" for kind in (r" ?[^\W\d]", r" ?\d", r" ?[^\w\s]", r"\s"))
+)
 
 
 def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, None, None]:
@@ -32,7 +34,7 @@ def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, N
     remaining_bytes, words, word_bytes = SAMPLE_BYTES, set[str](), 0
     with closing(documents):
         for text, _ in documents:
-            for piece in cut(decode_chunks(text), _BOUNDARY, _PIECE_LENGTH):
+            for piece in cut(decode_chunks(text), _BOUNDARY_PATTERN, _PIECE_LENGTH):
                 if len(text) <= LONG_DOCUMENT_BYTES:
                     remaining_bytes -= len(piece.encode())
                     yield piece
@@ -50,7 +52,7 @@ def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, N
 
 def _split_long_words(piece: str) -> Iterator[tuple[str, set[str]]]:
     """Yield (piece, its distinct words). If a word reaches the length cap, yield each word as a separate piece."""
-    words = _WORD.findall(piece)
+    words = _WORD_PATTERN.findall(piece)
     if max(map(len, words), default=0) < _MAX_WORD_LENGTH:
         yield piece, set(words)
     else:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 SearchState = dict[str, Any]
-"""Resumable state of a search; empty before its first step."""
+"""State from which an iterative computation resumes; empty before its first step."""
 
 
 class PartialResult:

@@ -1,7 +1,7 @@
 """Recorder that captures each update during training and measures its dynamics afterwards, when due.
 
 During the optimizer step, the recorder only copies the gradient, the old weights and the weight update. After the step,
-when the training loop runs its probes (callbacks), the recorder temporarily restores the old weights and computes the
+when the training loop runs its callbacks, the recorder temporarily restores the old weights and computes the
 statistics. The step itself is therefore unaffected, a stop request can interrupt a measurement safely, and a run that
 resumes from that point has everything needed to finish the measurement.
 
@@ -102,7 +102,7 @@ class DynamicsRecorder:
     """Implementation of the training loop's `Recorder` protocol.
 
     Attributes:
-        rows: Number of rows written over all attempts of the run, up to the current position.
+        num_rows_written: Number of lines in scalars.jsonl over all attempts of the run, up to the current position.
     """
 
     def __init__(self, config: DynamicsConfig, model: LanguageModel, files: DynamicsFiles, run: RunContext) -> None:

@@ -33,9 +33,9 @@ from llama_c4.log import get_logger
 logger = get_logger(__name__)
 
 LAUNCHER_HINT = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or a custom launcher file"
-_ENVIRONMENT = "hydra.job.env_set"
+_ENV_SET_KEY = "hydra.job.env_set"
 _SUPPORTED_PREFIXES = (
-    *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENVIRONMENT, "hydra.job.env_copy"),
+    *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENV_SET_KEY, "hydra.job.env_copy"),
     *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
     "hydra.job.override_dirname",
 )
@@ -148,7 +148,7 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
     if variables and selected.resources is not None:
         environment = selected.resources.environment
         if environment is None:
-            raise ConfigError(f"{_ENVIRONMENT}: not supported by the {selected.name} launcher. Export the variables.")
+            raise ConfigError(f"{_ENV_SET_KEY}: not supported by the {selected.name} launcher. Export the variables.")
         environment[ANY_ARCHITECTURE] = variables | environment.get(ANY_ARCHITECTURE, {})
     return selected
 

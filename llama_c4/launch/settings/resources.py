@@ -36,7 +36,7 @@ ADDITIONAL_PARAMETERS = "additional_parameters"
 GPU_FIELDS = ("gpus", "gpus_per_task", "gres", f"{ADDITIONAL_PARAMETERS}.gpus")
 MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
 CPU_FIELDS = ("cpus", "cpus_per_gpu")
-_EXPECTED = {
+_EXPECTED_FORMATS = {
     "timeout_min": "a whole number of minutes, such as 720",
     "time": "a time such as 90 (minutes), 12:00:00 or 1-12:00:00, in quotes if it is in a YAML file",
     "mem_gb": "a number of gigabytes, such as 32",
@@ -173,7 +173,7 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
         resources = load_resources({**defaults, **dump_layer(valid), "sources": sources})
     except ValidationError as error:
         for field in (str(details["loc"][0]) for details in error.errors()):
-            expected = _EXPECTED.get(layer[field].name) or _EXPECTED.get(field) or FIELDS[field].rule
+            expected = _EXPECTED_FORMATS.get(layer[field].name) or _EXPECTED_FORMATS.get(field) or FIELDS[field].rule
             errors[field] = f"{layer[field]}: expected {expected}."
     if errors:
         raise ConfigError(*errors.values())

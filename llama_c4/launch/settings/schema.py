@@ -19,7 +19,7 @@ from llama_c4.log import get_logger
 logger = get_logger(__name__)
 
 LAUNCHER = "hydra.launcher."
-MEMORY = r"^[0-9]+[KMGT]?$"
+MEMORY_PATTERN = r"^[0-9]+[KMGT]?$"
 Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1-9][0-9]{0,5}$")]
 
 
@@ -39,7 +39,7 @@ class LaunchConfig:
     """GPUs reserved for a job, as COUNT or TYPE:COUNT. Training uses `runtime.processes` of them."""
     cpus: int | None = observation(gt=0)
     """CPU cores per job; null requests the share of a node's cores that matches the job's GPUs."""
-    mem: str | None = observation(pattern=MEMORY)
+    mem: str | None = observation(pattern=MEMORY_PATTERN)
     """Memory per job; a number without a unit is in MiB."""
     time: str | None = observation(pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$")
     """Time limit per attempt: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 means no limit."""
@@ -67,8 +67,8 @@ class LaunchConfig:
     gres: str | None = observation(min_length=1)
     gpus_per_task: Gpus | None = observation()
     cpus_per_gpu: int | None = observation(gt=0)
-    mem_per_cpu: str | None = observation(pattern=MEMORY)
-    mem_per_gpu: str | None = observation(pattern=MEMORY)
+    mem_per_cpu: str | None = observation(pattern=MEMORY_PATTERN)
+    mem_per_gpu: str | None = observation(pattern=MEMORY_PATTERN)
     nodes: int | None = observation(default=1)
     tasks_per_node: int | None = observation(default=1)
     max_num_timeout: int | None = observation(ge=0)

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm import scheduler
 
-_GPUS = re.compile(r"(?:^|,)gpu(?::[^:,(]+)?:(\d+)")
+_GPU_GRES_PATTERN = re.compile(r"(?:^|,)gpu(?::[^:,(]+)?:(\d+)")
 """Matches the GPU counts in a node's `Gres`, such as `gpu:a100:4(S:0-1),nvme:1`."""
 _SITE_DEFAULT = "DefCpuPerGPU"
 
@@ -51,4 +51,4 @@ def count_node_cores(node: Mapping[str, str], partition: Mapping[str, str]) -> i
 
 def count_gpus(node: Mapping[str, str]) -> int:
     """Count the GPUs of a node, given its fields from `scontrol show node`."""
-    return sum(map(int, _GPUS.findall(node.get("Gres", ""))))
+    return sum(map(int, _GPU_GRES_PATTERN.findall(node.get("Gres", ""))))

@@ -19,7 +19,7 @@ logger = get_logger(__name__)
 
 _SECONDS_PER_FIELD = {1: (60,), 2: (60, 1), 3: (3600, 60, 1)}
 """Number of fields → seconds per field, for the formats MINUTES, MINUTES:SECONDS and HOURS:MINUTES:SECONDS."""
-_MEBIBYTES = {"K": 2**-10, "G": 2**10, "T": 2**20}
+_MIB_PER_UNIT = {"K": 2**-10, "G": 2**10, "T": 2**20}
 TRANSIENT_ERRORS = (
     "Requested node configuration is not available",
     "Requested nodes are busy",
@@ -130,7 +130,7 @@ def _fits_on_node(node: Mapping[str, str], partition: Mapping[str, str], request
         count_node_cores(node, partition) >= cpus
         and count_gpus(node) >= gpus
         and all(f"gpu:{gpu_type}:" in node.get("Gres", "") for gpu_type in gpu_types)
-        and usable_mib >= multiplier * int(memory.rstrip("KMGT")) * _MEBIBYTES.get(memory[-1], 1)
+        and usable_mib >= multiplier * int(memory.rstrip("KMGT")) * _MIB_PER_UNIT.get(memory[-1], 1)
         and (requested.constraint is None or bool(features & set(node["AvailableFeatures"].split(","))))
     )
 

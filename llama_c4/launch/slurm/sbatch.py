@@ -7,7 +7,7 @@ from typing import Any
 
 from llama_c4.launch.settings.schema import LaunchConfig
 
-OPTIONS = {
+SBATCH_OPTIONS = {
     **{name: name for name in ("account", "partition", "qos", "constraint", "exclude", "comment", "gres")},
     "gpus-per-node": "gpus",
     "gpus-per-task": "gpus_per_task",
@@ -21,9 +21,9 @@ OPTIONS = {
     "ntasks-per-node": "tasks_per_node",
 }
 """sbatch option → field of `LaunchConfig`."""
-OPTION_FIELDS = {**OPTIONS, "job-name": "name", "ntasks": "tasks_per_node"}
+OPTION_FIELDS = {**SBATCH_OPTIONS, "job-name": "name", "ntasks": "tasks_per_node"}
 """Options in `additional_parameters` that set a field, so that validation and time estimates use their values."""
-RESERVED = {
+RESERVED_OPTIONS = {
     "array": "the launcher creates the job arrays (to throttle them, use hydra.launcher.array_parallelism)",
     "signal": "jobs save a checkpoint on USR2 (to change its lead time, use hydra.launcher.signal_delay_s)",
     "no-requeue": "jobs requeue themselves (to prevent that, use hydra.launcher.restarts=0)",
@@ -41,7 +41,7 @@ RESERVED = {
 
 def build_options(resources: LaunchConfig) -> dict[str, Any]:
     """Return the sbatch options that request the resources; True stands for a flag without a value."""
-    options = {option: value for option, field in OPTIONS.items() if (value := getattr(resources, field))}
+    options = {option: value for option, field in SBATCH_OPTIONS.items() if (value := getattr(resources, field))}
     custom = (resources.additional_parameters or {}).items()
     return options | {option: True if value == "" else value for option, value in custom if value is not False}
 
@@ -58,7 +58,7 @@ def explain_rejection(option: str, value: Any) -> str | None:
     if not isinstance(value, (str, int)) or not str(value).isprintable():
         return "expected one line of text, an integer, or true for a flag"
     if value is False:
-        return RESERVED["no-requeue"] if option == "requeue" else None
+        return RESERVED_OPTIONS["no-requeue"] if option == "requeue" else None
     if option == "dependency" and re.search(r"\?|singleton", str(value)):
         return (
             "singleton and OR-dependencies (?) are not supported, because job names are unique and the launcher adds "
@@ -67,7 +67,9 @@ def explain_rejection(option: str, value: Any) -> str | None:
     if option == "gpus" or (option, value) == ("kill-on-invalid-dep", "yes"):
         return None
     # sbatch accepts abbreviations.
-    full_name = next((name for name in (*RESERVED, *OPTION_FIELDS, "dependency") if name.startswith(option)), option)
-    return RESERVED.get(full_name) or (
+    full_name = next(
+        (name for name in (*RESERVED_OPTIONS, *OPTION_FIELDS, "dependency") if name.startswith(option)), option
+    )
+    return RESERVED_OPTIONS.get(full_name) or (
         None if full_name == option else f"expected the full option name, such as {full_name}"
     )

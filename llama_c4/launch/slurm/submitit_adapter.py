@@ -36,8 +36,8 @@ There is nothing to save before that, and a job killed by the signal would count
 def submit_held(
     folder: Path,
     stage: str,
-    call: str,
-    slots: Sequence[int],
+    entry_point: str,
+    job_indices: Sequence[int],
     *,
     resources: LaunchConfig,
     name: str,
@@ -48,8 +48,8 @@ def submit_held(
     """Submit a job array on hold, so that it does not start until it is released.
 
     Args:
-        call: The function that the jobs run, as `module:function`.
-        slots: The jobs' indices in the stage, one per array task.
+        entry_point: The function that the jobs run, as `module:function`.
+        job_indices: The jobs' indices in the stage, one per array task.
         parallel: Maximum number of concurrent tasks; None means no limit.
         dependency: The value of sbatch's `--dependency`.
         cluster: The target cluster on a multi-cluster site; None means this machine's.
@@ -71,14 +71,18 @@ def submit_held(
             "srun: command not found, so this machine is not part of a SLURM cluster. Use the local launcher."
         ) from error
     executor.update_parameters(
-        **_build_parameters(resources, len(slots), name=name, parallel=parallel, dependency=dependency)
+        **_build_parameters(resources, len(job_indices), name=name, parallel=parallel, dependency=dependency)
     )
     job_folder = str(folder.resolve())
     try:
         # submitit has no parameter for the environment of sbatch.
         with override_environment(dict.fromkeys(os.environ) | environ):
             jobs = executor.map_array(
-                slurm_job, [call] * len(slots), [job_folder] * len(slots), [stage] * len(slots), list(slots)
+                slurm_job,
+                [entry_point] * len(job_indices),
+                [job_folder] * len(job_indices),
+                [stage] * len(job_indices),
+                list(job_indices),
             )
     except (submitit.core.utils.FailedJobError, submitit.core.utils.FailedSubmissionError) as error:
         raise SchedulerError(f"sbatch rejected {name}: {' '.join(str(error).split())}") from error

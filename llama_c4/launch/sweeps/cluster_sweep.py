@@ -63,7 +63,7 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
     """
     folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
     stage = Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
-    _preflight(jobs, stage, cluster)
+    _run_preflight(jobs, stage, cluster)
     submitted = find_submitted(jobs, folder, on=on)
     if all(run.folder == folder for run in submitted):
         submitted = []  # `Cluster.submit` resumes this sweep's own folder
@@ -127,7 +127,7 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
             ) from error
 
 
-def _preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
+def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
     """Print the cost forecast, and raise ConfigError if any job could not run."""
     throughputs = read_throughputs(Path(jobs[0].config.run.output_dir))
     device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)

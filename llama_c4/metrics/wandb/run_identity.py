@@ -1,8 +1,8 @@
 """Choose the W&B run that a run folder logs to, and store the choice in wandb.json.
 
-Explicit settings take precedence over WANDB_* variables, which take precedence over stored values and defaults. The
-entity, project and id have two exceptions. WANDB_* variables cannot change them for a resumed run. Under a W&B sweep
-agent, the agent's values override both the settings and the stored values.
+Explicit settings take precedence over WANDB_* variables, which take precedence over stored values and defaults. There
+are two exceptions, both for the entity, project and id. WANDB_* variables cannot change them for a resumed run. Under a
+W&B sweep agent, the agent's values override both the settings and the stored values.
 """
 
 from __future__ import annotations

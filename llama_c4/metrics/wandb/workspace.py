@@ -14,7 +14,7 @@ from llama_c4.config.errors import ConfigError, TrainingError
 NAME = "llama_c4"
 FINAL_LOSS = "final_validation/loss"
 LEARNING_RATE_KEY = "optim.lr"
-SETTINGS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
+DEFAULT_SETTING_KEYS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
 """The settings shown next to the final loss if the caller specifies none."""
 NATS = "nats per target"
 
@@ -94,7 +94,7 @@ def save_workspace(
         from wandb_workspaces import expr
     except ImportError as error:
         raise ConfigError(f"wandb-workspaces cannot be used ({error}). Run: pip install 'llama-c4[wandb]'") from error
-    settings = settings or SETTINGS
+    settings = settings or DEFAULT_SETTING_KEYS
     # W&B column names have ".value" after the first component of a config key.
     columns = [f"summary:{FINAL_LOSS}", *(f"config:{key.replace('.', '.value.', 1)}" for key in settings)]
     workspace = library.Workspace(

@@ -20,7 +20,7 @@ from llama_c4.metrics.readers import read_settings
 
 RECORDS_FILE, SETTINGS_FILE, RESULT_FILE = "metrics.jsonl", "config.json", "result.json"
 ENVIRONMENT_FILE = "environment.json"
-_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]{1,2})?")
+_NUMBER_PATTERN = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]{1,2})?")
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class RunFiles:
         except ConfigError as error:
             self.errors += error.messages
         except OSError as error:
-            self.errors.append(f"{path}: cannot be read ({error.strerror})")
+            self.errors.append(f"{path} cannot be read ({error.strerror})")
         return ""
 
     def _parse(self, text: str | bytes, source: str) -> Row:
@@ -125,6 +125,6 @@ class RunFiles:
 
 def _normalize_number(value: Any) -> Any:
     """Convert numeric strings to numbers, and whole floats to ints. PyYAML, for example, reads 1e-3 as a string."""
-    if isinstance(value, str) and _NUMBER.fullmatch(value):
+    if isinstance(value, str) and _NUMBER_PATTERN.fullmatch(value):
         value = json.loads(value)
     return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -31,9 +31,9 @@ NAMES = {
 }
 """Name in nanogpt-fullbatch → name of the same quantity in llama_c4."""
 _SINGULAR_VALUES = re.compile(r"spec/sv/([wgu])/(\w+)/(\w+)")
-_TENSORS = {"w": "weight", "g": "grad", "u": "update"}
+_TENSOR_NAMES = {"w": "weight", "g": "grad", "u": "update"}
 # Their eff_rank uses the entropy of σ²/Σσ² and our effective_rank uses that of σ/Σσ, so the names must differ.
-_SUMMARIES = {"top": "largest", "eff_rank": "energy_rank"}
+_SUMMARY_NAMES = {"top": "largest", "eff_rank": "energy_rank"}
 
 
 def read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, Any]]:
@@ -61,7 +61,7 @@ def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
     for key, value in statistics.items():
         if match := _SINGULAR_VALUES.fullmatch(key):
             tensor, bank, summary = match.groups()
-            translated[f"spec/sv/{_TENSORS[tensor]}/{_SUMMARIES.get(summary, summary)}/{bank}"] = value
+            translated[f"spec/sv/{_TENSOR_NAMES[tensor]}/{_SUMMARY_NAMES.get(summary, summary)}/{bank}"] = value
         elif key == "cos/grad_update":
             translated["cos/update_descent"] = -value
         else:

@@ -22,7 +22,7 @@ from llama_c4.published.readers.files import Row, RunFiles
 from llama_c4.published.readers.foreign_run import UNKNOWN_STATE, ForeignRun, keep_latest, make_record, rename_settings
 from llama_c4.published.readers.nanogpt_dynamics import read_dynamics
 
-_SETTINGS = {"seed": "runtime.seed", "vocab_size": "model.vocab_size", "batch_tokens": "training.batch_tokens"}
+_SETTING_KEYS = {"seed": "runtime.seed", "vocab_size": "model.vocab_size", "batch_tokens": "training.batch_tokens"}
 _METADATA_PATTERNS = (
     *("out_dir", "*_glob", "*_every", "val_at_start", "canon_mask", "save_final", "compile", "train_eval_tokens"),
     *("ckpt_*", "resume", "stop_after_steps", "partial_*", "halt_*", "dyn", "dyn_*"),
@@ -38,7 +38,7 @@ _ARCHITECTURE = {
     "yarn_long_chain": "3,7,11",
 }
 """The `model=speedrun` values of settings that change the forward pass, possibly without changing weight shapes."""
-_EVALUATIONS = {"val_loss": "validation", "train_eval": "training_sample"}
+_EVALUATION_KINDS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
 
 
@@ -102,7 +102,7 @@ def _read_settings(files: RunFiles, batch_tokens: int | None) -> dict[str, Any]:
     if config.get("mode") == "full":  # nanogpt-fullbatch ignores both settings in this mode
         config |= {"batch_tokens": batch_tokens, "minibatch_source": "fixed"}
     unused = ("dataset_tokens",) if config.get("minibatch_source") == "stream" else ()
-    settings = rename_settings(config, _SETTINGS, metadata_patterns=(*_METADATA_PATTERNS, *unused))
+    settings = rename_settings(config, _SETTING_KEYS, metadata_patterns=(*_METADATA_PATTERNS, *unused))
     # Identify the corpus by the name of the validation files' folder, since the full path differs between machines.
     corpus = str(config.get("val_glob", "")).rpartition("/")[0].rpartition("/")[2]
     return settings | {"data.name": corpus or "unknown"}
@@ -133,5 +133,5 @@ def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | No
             fields["training_seconds"], timed_steps = training_seconds, step + 1
         if "loss" in fields:
             yield make_record("train", step + 1, batch_tokens) | fields
-        for kind, loss in row.numbers(_EVALUATIONS).items():
+        for kind, loss in row.numbers(_EVALUATION_KINDS).items():
             yield make_record(kind, step + 1, batch_tokens) | {"loss": loss, "perplexity": perplexity(loss)}

@@ -17,14 +17,14 @@ from llama_c4.published.readers.foreign_run import UNKNOWN_STATE, ForeignRun, ke
 RESOLVED_FILE = "resolved.yaml"
 
 _EVENTS = ("train", "validation", "final_validation")
-_FIELDS = {
+_FIELD_NAMES = {
     **{key: key for key in ("loss", "perplexity", "lr", "grad_norm", "mixing_gamma")},
     **{key: key for key in ("seconds", "training_seconds", "peak_memory_bytes")},
     "tokens_per_second": "targets_per_second",
     "elapsed_tokens_per_second": "elapsed_targets_per_second",
 }
-_COUNTERS = {"step": "update", "epoch": "epoch", "tokens": "targets", "evaluation_tokens": "num_targets"}
-_SETTINGS = {
+_COUNTER_NAMES = {"step": "update", "epoch": "epoch", "tokens": "targets", "evaluation_tokens": "num_targets"}
+_SETTING_KEYS = {
     **{f"optimizer.{key}": f"optim.{key}" for key in ("lr", "beta1", "beta2", "eps", "weight_decay", "grad_clip")},
     "data.dataset": "data.name",
     "decentralized.num_models": "topology.num_workers",
@@ -66,7 +66,7 @@ def read(files: RunFiles) -> ForeignRun:
     # tiny-llm's wall-clock time covers only the time since the last resume.
     was_resumed = (files.folder / "environment-resume.json").exists()
     return ForeignRun(
-        settings=rename_settings(config.values, _SETTINGS, metadata_patterns=_METADATA_PATTERNS),
+        settings=rename_settings(config.values, _SETTING_KEYS, metadata_patterns=_METADATA_PATTERNS),
         records=records,
         state=state,
         message="; ".join(filter(None, ("written by tiny-llm", error))),
@@ -81,8 +81,10 @@ def read(files: RunFiles) -> ForeignRun:
 
 def _read_records(rows: list[Row]) -> Iterator[dict[str, Any]]:
     for row in rows:
-        counters = {ours: value for theirs, ours in _COUNTERS.items() if (value := row.integer(theirs)) is not None}
-        fields = row.numbers(_FIELDS)
+        counters = {
+            ours: value for theirs, ours in _COUNTER_NAMES.items() if (value := row.integer(theirs)) is not None
+        }
+        fields = row.numbers(_FIELD_NAMES)
         if "loss" not in row.values:
             continue
         if row.values.get("event") not in _EVENTS or "update" not in counters or "loss" not in fields:

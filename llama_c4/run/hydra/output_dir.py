@@ -16,9 +16,9 @@ from llama_c4.runtime.atomic_io import describe_write_error, remove_temp_files, 
 
 logger = get_logger(__name__)
 
-HEADER = "# Written by llama_c4"
+FILE_HEADER = "# Written by llama_c4"
 """Marks the files that llama_c4 wrote. A user's Hydra application may have written its own to the same directory."""
-_RESERVED = {
+_RESERVED_NAMES = {
     *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, *STEP_FOLDERS)),
     *(f"{name}.json" for name in ("best", "environment", "result", "samples", "status")),
     *(f"{name}.jsonl" for name in ("evaluations", "lineage", "metrics")),
@@ -28,7 +28,7 @@ _RESERVED = {
 
 def is_reserved(relative: Path) -> bool:
     """Return whether a path relative to the run folder is that folder or belongs to the run's own files."""
-    return not relative.parts or relative.parts[0] in _RESERVED
+    return not relative.parts or relative.parts[0] in _RESERVED_NAMES
 
 
 def locate_output(folder: Path, subdir: str | None) -> Path | None:
@@ -74,11 +74,11 @@ def write_output(full_config: DictConfig, output: Path) -> None:
     except OSError as error:
         raise TrainingError(describe_write_error(output, error, needed_bytes=0)) from error
     for path, node in nodes.items():
-        write_text(path, f"{HEADER}\n{OmegaConf.to_yaml(node)}")
+        write_text(path, f"{FILE_HEADER}\n{OmegaConf.to_yaml(node)}")
 
 
 def _has_our_header(path: Path) -> bool:
-    return HEADER.encode() in path.read_bytes()
+    return FILE_HEADER.encode() in path.read_bytes()
 
 
 def warn_about_dropped_settings(folder: Path) -> None:

@@ -54,7 +54,7 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
         TrainingError: The export cannot be written.
     """
     if not (run_dir / "config.yaml").is_file() or not list_checkpoints(run_dir):
-        raise CheckpointError(f"{run_dir}: not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
+        raise CheckpointError(f"{run_dir} is not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
     config = load_config(run_dir)
     check_single_model(config.topology, None, source=run_dir)
     card = _build_card(run_dir, choose_subfolder(config), config)

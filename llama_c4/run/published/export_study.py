@@ -25,7 +25,7 @@ from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.run.published.export_run import create_dataset_export
 from llama_c4.studies.recipes import build_recipe_rows
 
-README = """{header}
+README_TEMPLATE = """{header}
 {count} training runs of llama_c4.
 
 | file | content |
@@ -59,7 +59,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
     """
     runs = scan(folder)
     if not runs:
-        raise CheckpointError(f"{folder}: contains no run folder; `llama-c4 runs` lists the runs")
+        raise CheckpointError(f"{folder} contains no run folder; `llama-c4 runs` lists the runs")
     if errors := [error for run in runs for error in run.faults]:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     keys = find_differing_keys([run.settings for run in runs])
@@ -75,7 +75,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
                 shutil.copyfile(run.path / "config.yaml", config)
         title = folder.resolve().name
         listed_keys = ", ".join(map(escape_markdown, keys)) or "only their seeds and names"
-        card = README.format(header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys)
+        card = README_TEMPLATE.format(header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys)
         (temp_folder / "README.md").write_text(card, encoding="utf-8")
     return 0
 

@@ -110,7 +110,7 @@ def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: i
         return available
     if missing := [step for step in at if step not in available]:
         listed = ", ".join(map(str, available))
-        raise CheckpointError(f"{run}: no checkpoint after update {missing[0]}; choose from {listed}")
+        raise CheckpointError(f"{run} has no checkpoint after update {missing[0]}; choose from {listed}")
     # Measuring the loss along the next parameter update needs that update. If it is not stored, also select the next
     # checkpoint, so that the update can be computed as the difference between the two.
     return [*at, *(step + 1 for step in at if step + 1 in available and step not in stored_updates)]
@@ -124,7 +124,7 @@ def resolve_weights_path(path: Path, *, at: Updates = None, rebuild: int | None 
     """
     resolved = resolve_published_run(path, at=at, rebuild=rebuild)
     if resolved != path and resolved.is_dir() and not list_checkpoints(resolved):
-        raise CheckpointError(f"{path}: a published run without weights; `llama-c4 report` shows its records")
+        raise CheckpointError(f"{path} contains metrics but no weights. To view them, run `llama-c4 report` on it.")
     return resolved
 
 
@@ -175,5 +175,5 @@ def _find_single_run(folder: Path) -> Path | None:
     if not runs or not all(map(is_published, runs)):
         return None
     if len(runs) > 1:
-        raise CheckpointError(f"{folder}: contains {len(runs)} runs; choose one, such as {runs[0]}")
+        raise CheckpointError(f"{folder} contains {len(runs)} runs; choose one, such as {runs[0]}")
     return runs[0]

@@ -71,17 +71,17 @@ def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
     try:
         tensors = {name.removesuffix(".weight"): tensor for name, tensor in load_file(file).items()}
     except (OSError, SafetensorError) as error:
-        raise CheckpointError(f"{file}: cannot be read as safetensors ({error})") from error
+        raise CheckpointError(f"{file} cannot be read as safetensors ({error})") from error
     assert isinstance(model, SpeedrunConfig)
     shapes, weights = parameter_shapes(model), dict[str, Tensor]()
     for name, shape in shapes.items():
         tensor = remove_padding(tensors[name], shape) if name in tensors else None
         if tensor is None:
             actual = f"has shape {list(tensors[name].shape)}" if name in tensors else "is missing"
-            raise CheckpointError(f"{file}: not the speedrun model: {name} {actual}, expected shape {list(shape)}")
+            raise CheckpointError(f"{file} is not the speedrun model: {name} {actual}, expected shape {list(shape)}")
         weights[name] = tensor
     if unexpected := tensors.keys() - {*shapes, _TIED_EMBEDDING}:
-        raise CheckpointError(f"{file}: not the speedrun model: unexpected tensors {', '.join(sorted(unexpected))}")
+        raise CheckpointError(f"{file} is not the speedrun model: unexpected tensors {', '.join(sorted(unexpected))}")
     return weights
 
 

@@ -10,7 +10,7 @@ import torch
 
 from llama_c4.runtime.hardware.cgroup import find_cgroups
 
-STATUS = Path("/proc/self/status")
+PROC_STATUS_FILE = Path("/proc/self/status")
 CLEAR_REFS = Path("/proc/self/clear_refs")
 MEMINFO = Path("/proc/meminfo")
 CGROUP_FILES = {
@@ -24,7 +24,7 @@ def read_total_memory(device: torch.device) -> int | None:
     """Return the GPU's memory, or the host's memory capped by cgroup limits, in bytes; None if unknown."""
     if device.type == "cuda":
         return torch.cuda.get_device_properties(device).total_memory
-    if not STATUS.exists():
+    if not PROC_STATUS_FILE.exists():
         return None
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return min([physical, *(limit for _, limit in _read_cgroup_limits())])
@@ -67,9 +67,9 @@ def read_peak_memory(device: torch.device) -> int | None:
     """
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
-    if not STATUS.exists():
+    if not PROC_STATUS_FILE.exists():
         return None
-    return 1024 * _read_entry(STATUS, "VmHWM:")
+    return 1024 * _read_entry(PROC_STATUS_FILE, "VmHWM:")
 
 
 def count_allocation_retries(device: torch.device) -> int:

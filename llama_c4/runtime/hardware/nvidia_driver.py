@@ -10,7 +10,7 @@ from pathlib import Path
 
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
 DEVICES = Path("/dev")
-_GPU = re.compile(r"\d+|(GPU|MIG)-.+")
+_GPU_ID_PATTERN = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
 def read_driver_version() -> str | None:
@@ -64,7 +64,7 @@ def parse_visible_devices(visible_devices: str) -> list[str]:
 
     As in CUDA, the first invalid entry ends the list, for example -1 or SLURM's NoDevFiles.
     """
-    return list(takewhile(_GPU.fullmatch, (entry.strip() for entry in visible_devices.split(","))))
+    return list(takewhile(_GPU_ID_PATTERN.fullmatch, (entry.strip() for entry in visible_devices.split(","))))
 
 
 def can_open_gpu() -> bool:

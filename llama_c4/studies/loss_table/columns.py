@@ -17,10 +17,10 @@ from llama_c4.studies.run_table import HEADINGS
 
 # Patterns match normalized names. A tuple lists patterns by priority: the first that matches any column is used.
 _VALIDATION_LOSS = r"(final )?(val|valid|validation|eval) (loss|bpb)|loss (val|valid|validation|eval)"
-_LOSS = ("loss", "final validation loss", "final loss", _VALIDATION_LOSS, r"(.+ )?loss( .+)?")
-_SEED = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ seed|random state")
-_NAME = ("name", "run name", "run", "commit")
-_STATUS = "(run )?(status|state)"
+_LOSS_HEADINGS = ("loss", "final validation loss", "final loss", _VALIDATION_LOSS, r"(.+ )?loss( .+)?")
+_SEED_HEADINGS = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ seed|random state")
+_NAME_HEADINGS = ("name", "run name", "run", "commit")
+_STATUS_HEADING = "(run )?(status|state)"
 _NOT_A_SETTING = re.compile(
     r"|unnamed \d+|index|name|run|run name|commit|user|tags|sweep|runtime|step|global step|update|epoch|iter|iteration|"
     r"sd|std|stdev|(.+ )?(id|notes?|comments?|description|created|updated|date|time|timestamp|duration|seconds|host|"
@@ -70,7 +70,9 @@ def find_config_key(name: str) -> str | None:
 def is_known_column(name: str, options: TableOptions) -> bool:
     """Check whether a cell looks like a column name rather than data or a title."""
     user_columns = (*options.recipe_column, options.seed_column, options.loss_column, options.status_column)
-    pattern = "|".join((*_LOSS[:-1], *_SEED[:-1], *_NAME, _STATUS, "recipe", "seeds"))
+    pattern = "|".join(
+        (*_LOSS_HEADINGS[:-1], *_SEED_HEADINGS[:-1], *_NAME_HEADINGS, _STATUS_HEADING, "recipe", "seeds")
+    )
     return name in user_columns or bool(re.fullmatch(pattern, normalize(name)))
 
 
@@ -93,7 +95,7 @@ def find_columns(
             choices = ", ".join(f"{header[index]!r} (column {index + 1})" for index in matches[:8])
             can_choose = flag and len({header[index] for index in matches}) > 1
             fix = f"Choose one with {flag} NAME." if can_choose else "Rename or remove all but one."
-            raise DataError(f"{location}: ambiguous columns {choices}. {fix}")
+            raise DataError(f"{location} has ambiguous columns {choices}. {fix}")
         assigned.update(matches)
         return matches[0] if matches else None
 
@@ -121,7 +123,7 @@ def find_columns(
     loss = None if options.loss_column is None else require_column(options.loss_column, "--loss-column")
     seed = None if options.seed_column is None else require_column(options.seed_column, "--seed-column")
     status = (
-        find_unassigned(_STATUS)
+        find_unassigned(_STATUS_HEADING)
         if options.status_column is None
         else [require_column(options.status_column, "--status-column")]
     )
@@ -130,19 +132,19 @@ def find_columns(
         # In Keras and Hugging Face's Trainer, `loss` is the training loss, so prefer a validation column. A `recipe`
         # column indicates our own format, in which `loss` is the final loss.
         has_training_loss = find_unassigned(_VALIDATION_LOSS) and "recipe" not in names
-        patterns = _LOSS[1:] if has_training_loss else _LOSS
+        patterns = _LOSS_HEADINGS[1:] if has_training_loss else _LOSS_HEADINGS
         candidates = (
             [index for index in find_unassigned(pattern) if not find_config_key(header[index])] for pattern in patterns
         )
         if (loss := assign(next(filter(None, candidates), []), "--loss-column")) is None:
             raise DataError(
-                f"{location}: no loss column among {_format_closest_columns('loss', header)}. "
+                f"{location} has no loss column among {_format_closest_columns('loss', header)}. "
                 "Name it with --loss-column NAME, or start the table with the header recipe,seed,loss."
             )
-        if names[loss] not in _LOSS[:3] or (names[loss] == "loss" and find_unassigned(_LOSS[-1])):
-            others = "".join(f", not {header[index]!r}" for index in find_unassigned(_LOSS[-1])[:3])
+        if names[loss] not in _LOSS_HEADINGS[:3] or (names[loss] == "loss" and find_unassigned(_LOSS_HEADINGS[-1])):
+            others = "".join(f", not {header[index]!r}" for index in find_unassigned(_LOSS_HEADINGS[-1])[:3])
             warnings.append(f"losses are read from column {header[loss]!r}{others}; --loss-column selects another")
-    seed = detect(*_SEED, flag="--seed-column") if seed is None else seed
+    seed = detect(*_SEED_HEADINGS, flag="--seed-column") if seed is None else seed
     count = detect("seeds") if seed is None else None
     if not recipe and (column := detect("recipe", flag="--recipe-column")) is not None:
         recipe = [column]
@@ -159,7 +161,7 @@ def find_columns(
         sd=None if count is None else detect("sd", "std|stdev"),
         status=status,
         recipe=recipe,
-        name=None if recipe else detect(*_NAME, flag="--recipe-column"),
+        name=None if recipe else detect(*_NAME_HEADINGS, flag="--recipe-column"),
         settings=[
             index for index in find_unassigned(".*") if index not in status and _is_setting(header[index], is_native)
         ],

@@ -19,12 +19,12 @@ from llama_c4.config.errors import DataError
 
 T = TypeVar("T")
 
-_ALIGNED = "  "
-_DELIMITERS = ("\t", ";", ",", "|", _ALIGNED)
+_ALIGNED_DELIMITER = "  "
+_DELIMITERS = ("\t", ";", ",", "|", _ALIGNED_DELIMITER)
 _HEADER_SEARCH_LINES = 50
 _MAX_LINE_CHARS = 1 << 22
 _TO_ASCII = {0x2212: "-"} | {ord(char) + 0xFEE0: char for char in "0123456789.,+-="}  # minus sign, full-width forms
-_INVISIBLE = re.compile("\x1b\\[[0-9;]*m|[\u00ad\u200b\u200e\u200f\u2060\ufeff\x1a]")
+_INVISIBLE_CHARS = re.compile("\x1b\\[[0-9;]*m|[\u00ad\u200b\u200e\u200f\u2060\ufeff\x1a]")
 
 
 class Row(NamedTuple):
@@ -60,7 +60,7 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
         Row(number, [_clean(line)]) for number, line in enumerate(leading_lines[:index], 1) if line.strip(",; \t\n")
     ]
     rows = _split(path, chain(leading_lines[index:], lines), delimiter, offset=index)
-    if delimiter == _ALIGNED:
+    if delimiter == _ALIGNED_DELIMITER:
         has_name_lines = bool(above) and above[-1].cells == ["run"]
         rows = _complete_aligned_rows(chain([above.pop()] if has_name_lines else [], rows), has_name_lines)
     raw = [next(rows), *_collect_up_to(rows, max_rows, path)]
@@ -98,11 +98,11 @@ def _read_lines(path: Path) -> Iterator[str]:
                     raise DataError(f"{path}: a line exceeds {_MAX_LINE_CHARS:,} characters. Write one run per line.")
                 if re.search("[\udc80-\udcff]", line):  # not UTF-8: Excel's plain CSV uses the Windows code page
                     line = line.encode(errors="surrogateescape").decode("cp1252")
-                yield _INVISIBLE.sub("", line)
+                yield _INVISIBLE_CHARS.sub("", line)
     except UnicodeError:
         raise DataError(not_text) from None
     except OSError as error:
-        raise DataError(f"{path}: cannot be read ({error.strerror}). Check the path and its permissions.") from None
+        raise DataError(f"{path} cannot be read ({error.strerror}). Check the path and its permissions.") from None
 
 
 def _find_header(path: Path, lines: list[str], is_column: Callable[[str], bool]) -> tuple[int, str]:
@@ -121,7 +121,7 @@ def _find_header(path: Path, lines: list[str], is_column: Callable[[str], bool])
 
 
 def _split(path: Path, lines: Iterable[str], delimiter: str, *, offset: int = 0) -> Iterator[Row]:
-    if delimiter in (_ALIGNED, "|"):
+    if delimiter in (_ALIGNED_DELIMITER, "|"):
         for number, line in enumerate(lines, offset + 1):
             if line.strip("|-: \t\n"):  # not a Markdown rule
                 yield Row(number, re.split(r"(?<!\\)\|" if delimiter == "|" else " {2,}", line.strip()))
@@ -192,6 +192,6 @@ def format_cell(value: object) -> str:
 
 
 def _clean(cell: str) -> str:
-    cell = " ".join(unicodedata.normalize("NFC", _INVISIBLE.sub("", cell)).translate(_TO_ASCII).split())
+    cell = " ".join(unicodedata.normalize("NFC", _INVISIBLE_CHARS.sub("", cell)).translate(_TO_ASCII).split())
     # Spreadsheets, and `llama-c4 runs`, mark text with a leading apostrophe.
     return re.sub(r"^'(?=[-+=@\d][^']*$)", "", cell)

@@ -22,8 +22,8 @@ from llama_c4.studies.run_table import GENERATED_SUFFIX
 _SEPARATE_HINT = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
-_LENGTH = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
-_VERSION = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
+_RUN_LENGTH_HEADING = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
+_VERSION_PATTERN = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
 # Versions (v1.10, 2.1.10) and digits followed by letters (hashes, 20m) are text.
 _NUMBER_IN_NAME = re.compile(
     rf"(?<![A-Za-z\d.])(?!v\d)([A-Za-z]*|[A-Za-z][\w.]{{0,80}}=-?)((?>{NUMBER}))(?![A-Za-z\d.])"
@@ -131,7 +131,7 @@ def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]
         if columns.is_native or index in used or find_config_key(name):
             continue
         cells = [row.cells[index] for row in rows]
-        if _LENGTH.fullmatch(normalize(name)):
+        if _RUN_LENGTH_HEADING.fullmatch(normalize(name)):
             if len(lengths := {parse_number(cell) or 0.0 for cell in cells if cell}) > 1:
                 warnings.append(f"training lengths differ: {name!r} ranges from {min(lengths):g} to {max(lengths):g}")
         elif 2 * len(set(cells)) <= len(rows) and _varies_within_groups(cells, recipes):
@@ -152,7 +152,7 @@ def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str
         positions[recipe].append(position)
     warnings = []
     for group in positions.values():
-        if len({tuple(_VERSION.findall(spellings[position])) for position in group}) == 1:
+        if len({tuple(_VERSION_PATTERN.findall(spellings[position])) for position in group}) == 1:
             continue
         formatted = " and ".join(dict.fromkeys(repr(spellings[position]) for position in group))
         if len({seeds[position] for position in group}) == len(group):

@@ -24,7 +24,7 @@ _STATUSES = {
     "unfinished": r"running|pending|queued|scheduled|waiting|start\w*|training|evaluating|interrupted|stopped|killed|"
     r"cancel\w*|abort\w*|preempt\w*|pruned|time(d )?out|incomplete|unfinished|in progress|not",
 }
-_SUMMARY = re.compile(
+_SUMMARY_ROW_PATTERN = re.compile(
     r"(grand |sub)?totals?|sum|summary|overall|all|mean|average|avg|median|std|stdev|std dev|sd|sem|"
     r"standard deviation|variance|min|max|minimum|maximum|count"
 )
@@ -152,7 +152,7 @@ def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
     lines = set()
     for index in label_columns:
         counts = Counter(row.cells[index] for row in rows)
-        keywords = {label for label in counts if _SUMMARY.fullmatch(normalize(label))}
+        keywords = {label for label in counts if _SUMMARY_ROW_PATTERN.fullmatch(normalize(label))}
         if sum(count for label, count in counts.items() if label not in keywords) > 1:
             lines |= {line for line, cells in rows if cells[index] in keywords and counts[cells[index]] == 1}
     seed_column = columns.count if columns.seed is None else columns.seed
@@ -188,4 +188,4 @@ def _is_aggregate(text: str, losses: list[float]) -> bool:
 
 
 def _has_summary_keyword(text: str) -> bool:
-    return any(map(_SUMMARY.fullmatch, normalize(text).split()))
+    return any(map(_SUMMARY_ROW_PATTERN.fullmatch, normalize(text).split()))

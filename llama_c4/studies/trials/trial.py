@@ -162,7 +162,7 @@ class _Recipe:
     def read(cls, folder: Path) -> _Recipe:
         runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
         if not runs:
-            raise CheckpointError(f"{folder}: no run folder found. Train with run.output_dir={quote_path(folder)}")
+            raise CheckpointError(f"{folder} contains no run folder. Train with run.output_dir={quote_path(folder)}")
         recipes = group_by_recipe(runs)
         if len(recipes) > 1:
             examples = " and ".join(escape_control_characters(recipe.label) for recipe in recipes[:2])
