@@ -39,10 +39,10 @@ class _FallbackHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         package = logging.getLogger(PACKAGE_LOGGER)
         handlers = [*package.handlers, *(logging.root.handlers if package.propagate else ())]
-        if record.name == PROGRESS_LOGGER or any(map(is_console_handler, handlers)):
+        is_shown = any(is_console_handler(handler) and handler.filter(record) for handler in handlers)
+        if is_shown or record.name == PROGRESS_LOGGER:
             return
         prefix = "warning: " if record.levelno == logging.WARNING else ""
+        stream = sys.stderr if record.levelno > logging.INFO else sys.stdout
         # Write errors propagate, so that a closed pipe or a full disk ends a command with the right exit code.
-        print(
-            prefix + self.format(record), file=sys.stderr if record.levelno > logging.INFO else sys.stdout, flush=True
-        )
+        print(prefix + self.format(record), file=stream, flush=True)

@@ -26,6 +26,10 @@ def _list_loggers() -> list[logging.Logger]:
     return [logging.root, *(logger for logger in registered if isinstance(logger, logging.Logger))]
 
 
+def _is_package_logger(name: str) -> bool:
+    return name.partition(".")[0] == PACKAGE_LOGGER
+
+
 def _list_handlers() -> set[logging.Handler]:
     return {handler for logger in _list_loggers() for handler in logger.handlers}
 
@@ -50,6 +54,7 @@ def configure_logging(
     node = OmegaConf.create({"settings": settings or {"root": None}, "verbose": verbose})
     if verbose and settings is None and not logging.root.handlers:
         node.settings = None  # selects Hydra's console handler; without a handler, debug records would be dropped
+    get_logger(PACKAGE_LOGGER)  # its default handler must be part of the state that is restored
     saved_states = {logger: _read_state(logger) for logger in _list_loggers()}
     old_handlers, default_state = _list_handlers(), _read_state(logging.Logger(""))
     failure = None
@@ -58,14 +63,18 @@ def configure_logging(
             configure_log(node.settings, node.verbose)
     except Exception as error:  # handlers and formatters can be user code
         failure = error
+    get_logger(PACKAGE_LOGGER)  # restores the console handler, which a `loggers.llama_c4` section removes
     for logger in _list_loggers():
         # `hydra/job_logging=disabled` is chosen to avoid log files, and must not hide our warnings and errors.
-        if logger.name.partition(".")[0] == PACKAGE_LOGGER:
+        if _is_package_logger(logger.name):
             logger.disabled = saved_states.get(logger, default_state)[-1]
     changed_loggers = [
         logger for logger in _list_loggers() if _read_state(logger) != saved_states.get(logger, default_state)
     ]
     handlers = _list_handlers() - old_handlers
+    # Hydra's console handlers write to stdout. The package prints its own records, so that its errors stay on stderr.
+    for handler in filter(is_console_handler, handlers):
+        handler.addFilter(lambda record: not _is_package_logger(record.name))
     try:
         if failure is not None:
             reason = f"{failure}: {failure.__cause__}" if failure.__cause__ else str(failure)
@@ -131,11 +140,8 @@ class JobLog:
             if isinstance(handler, logging.FileHandler):
                 self._held[handler] = deque(maxlen=_MAX_HELD_RECORDS)
                 handler.addFilter(cast("Any", self._held[handler].append))  # returns None, which drops the record
-                already_shows_progress = Path(handler.baseFilename) == folder / "run.log"
-            else:
-                already_shows_progress = is_console_handler(handler)
-            if already_shows_progress:
-                handler.addFilter(lambda record: record.name != PROGRESS_LOGGER)
+                if Path(handler.baseFilename) == folder / "run.log":  # the run already writes its progress there
+                    handler.addFilter(lambda record: record.name != PROGRESS_LOGGER)
 
     def open_files(self) -> None:
         """Start writing the log files. Raises ConfigError if a file cannot be written."""
