@@ -43,4 +43,4 @@ def show_groups(
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text + "\n")
-    monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROCESS", folder)
+    monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROC_SELF_DIR", folder)

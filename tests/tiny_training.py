@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.schema import AccumAdamWConfig, AdamWConfig
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.build import build_optimizer
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.sync import SyncEngine
@@ -38,7 +38,7 @@ class TinyModel(nn.Module):
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         logits = self(tokens).flatten(0, -2)
-        return nn.functional.cross_entropy(logits, targets.flatten(), ignore_index=IGNORED, reduction="sum")
+        return nn.functional.cross_entropy(logits, targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum")
 
 
 class TinyStream:
@@ -52,12 +52,12 @@ class TinyStream:
         self.asked.append((first, count))
         rows = torch.stack([self._block(i) for i in range(first, first + count)])
         tokens, targets = rows[:, 0].contiguous(), rows[:, 1].contiguous()
-        return Batch(tokens, targets, int((targets != IGNORED).sum()))
+        return Batch(tokens, targets, int((targets != IGNORE_INDEX).sum()))
 
     def _block(self, index: int) -> Tensor:
         random = torch.Generator().manual_seed(1000 + index)
         text = torch.randint(0, V, (T + 1,), generator=random)
-        targets = torch.where(torch.rand(T, generator=random) < self.ignored, IGNORED, text[1:])
+        targets = torch.where(torch.rand(T, generator=random) < self.ignored, IGNORE_INDEX, text[1:])
         return torch.stack((text[:-1], targets))
 
 

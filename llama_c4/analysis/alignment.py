@@ -101,7 +101,7 @@ class AlignmentStudy:
             return
         directions, saved["directions"] = self._build_directions(name.partition("_")[0], indices)
         self._progress.begin(f"{self.name}, {name}", steps=-(-(num_blocks - saved["num_blocks"]) // self._batch_size))
-        for batch in self._epoch.blocks(self._batch_size, first=saved["num_blocks"]):
+        for batch in self._epoch.iter_blocks(self._batch_size, first=saved["num_blocks"]):
             self._progress.step()
             forms = self._hessian(self._build_objective(batch)).quadratic_forms(directions)
             saved["sums"] = [total + form * batch.num_targets for total, form in zip(saved["sums"], forms, strict=True)]
@@ -129,7 +129,7 @@ class AlignmentStudy:
         """Build the direction vectors [D] and the statistics that are saved for each."""
         if kind == "noise":
             return self._build_noise_directions(indices)
-        objective = self._build_objective(next(iter(self._epoch.blocks(1))))
+        objective = self._build_objective(next(iter(self._epoch.iter_blocks(1))))
         if kind == "random":
             vectors = [random_signs(objective, self._seed, index) for index in indices]
         else:
@@ -166,7 +166,7 @@ class AlignmentStudy:
         for chunk in chunks:
             objective = self._build_objective(chunk)
             total = objective.zeros() if total is None else total
-            objective.add(total, objective.gradients_of_sum(chunk), divisor=1)
+            objective.add(total, objective.gradients_of_sum(chunk), over=1)
             num_targets += chunk.num_targets
         assert total is not None
         return total, num_targets

@@ -18,7 +18,7 @@ from llama_c4.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_f
 from llama_c4.checkpoint.weights import StoredWeights
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TopologyConfig
-from llama_c4.config.workers import check_single_model
+from llama_c4.config.workers import check_model_selection
 
 
 def find_checkpoints(path: Path, at: UpdateSelection) -> tuple[list[Path], list[str]]:
@@ -95,7 +95,7 @@ class AnalyzedWeights:
 
 def select_weights(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> AnalyzedWeights:
     """Select a checkpoint's model, the mean of its packed workers, or one worker."""
-    check_single_model(topology, worker, source=stored.path)
+    check_model_selection(topology, worker, source=stored.path)
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"
     run_dir = find_run_folder(stored.path) or stored.path.parent

@@ -42,7 +42,7 @@ from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.lanczos import Extremes, extreme_eigenvalues
 from llama_c4.dynamics.linear_operators import DiagonalBlock, HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.recording.partial_result import SearchState
+from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.dynamics.recording.second_order import summarize_density
 from llama_c4.metrics.records import from_strict, to_strict
@@ -90,7 +90,7 @@ class CurvatureStudy:
             "probe_batches": [len(batch.tokens) for batch in probe_set.batches],
             **{name: getattr(config, name) for name in names},
         }
-        searches: dict[str, Callable[[SearchState], JsonScalars]] = {}
+        searches: dict[str, Callable[[ResumeState], JsonScalars]] = {}
         for subset in self._probe_sets:
             searches[f"extremes_{subset}"] = partial(self._measure_extremes, subset)
             if threshold.scale is not None:
@@ -118,7 +118,7 @@ class CurvatureStudy:
         if name in self._single_pass_parts:
             part.save(to_strict(self._single_pass_parts[name]()), is_done=True)
             return
-        with part.search_state() as state:
+        with part.open_search_state() as state:
             part.save(to_strict(self._searches[name](state)), is_done=True)
 
     def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
@@ -154,7 +154,7 @@ class CurvatureStudy:
     def _lanczos_options(self) -> dict[str, Any]:
         return {name: getattr(self._config, name) for name in ("tolerance", "max_products", "seed")}
 
-    def _measure_extremes(self, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_extremes(self, subset: str, state: ResumeState) -> JsonScalars:
         count = self._config.eigenvalues
         extremes, _ = extreme_eigenvalues(
             self._build_hessian(subset), top=count, bottom=count, standing=state, **self._lanczos_options()
@@ -166,7 +166,7 @@ class CurvatureStudy:
                 scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
         return scalars | {"extremes/asymmetry": extremes.asymmetry} | _describe_convergence("extremes", extremes)
 
-    def _measure_relative_sharpness(self, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_relative_sharpness(self, subset: str, state: ResumeState) -> JsonScalars:
         assert self._threshold.scale is not None
         extremes, _ = relative_sharpness(
             self._build_hessian(subset), self._threshold.scale, state=state, **self._lanczos_options()
@@ -179,7 +179,7 @@ class CurvatureStudy:
             "sharpness", extremes
         )
 
-    def _measure_preconditioned_sharpness(self, subset: str, scale: Tensor, state: SearchState) -> JsonScalars:
+    def _measure_preconditioned_sharpness(self, subset: str, scale: Tensor, state: ResumeState) -> JsonScalars:
         """Measure the preconditioned sharpness when the parameters differ in learning rate or momentum.
 
         Otherwise it is derived from the relative sharpness.
@@ -189,7 +189,7 @@ class CurvatureStudy:
         scalars = {"sharpness/preconditioned": top.value, "sharpness/preconditioned_residual": top.residual}
         return {**scalars, "hessian_products": extremes.products}
 
-    def _measure_norm_sharpness(self, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_norm_sharpness(self, subset: str, state: ResumeState) -> JsonScalars:
         assert self._threshold.ball is not None
         ball, gradient = self._threshold.ball, Objective(self._model, self._probe_sets[subset]).gradient()
         result = norm_sharpness(
@@ -204,7 +204,7 @@ class CurvatureStudy:
         relative = self._threshold.lr * result.value / (2 * dual_norm(ball, gradient))
         return {"sharpness/norm": relative, "hessian_products": result.products}
 
-    def _measure_block(self, block: str, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_block(self, block: str, subset: str, state: ResumeState) -> JsonScalars:
         operator = DiagonalBlock(self._build_hessian(subset), self._layout, by_layer(self._layout)[block])
         extremes, _ = extreme_eigenvalues(operator, top=1, bottom=0, standing=state, **self._lanczos_options())
         top = extremes.top[0]
@@ -236,7 +236,7 @@ class CurvatureStudy:
             "gns/trace_error": scale.trace_error,
         }
 
-    def _measure_spectrum(self, state: SearchState) -> JsonScalars:
+    def _measure_spectrum(self, state: ResumeState) -> JsonScalars:
         samples, steps, seed = self._config.density_samples, self._config.density_steps, self._config.seed
         density = spectral_density(self._build_hessian(), samples=samples, steps=steps, seed=seed, state=state)
         summary = summarize_density(density)

@@ -54,7 +54,7 @@ class Epoch:
         """Number of per-worker batches in the epoch, N per update."""
         return len(self.updates) * self.num_workers
 
-    def blocks(self, size: int, *, first: int = 0) -> Iterator[Batch]:
+    def iter_blocks(self, size: int, *, first: int = 0) -> Iterator[Batch]:
         """Iterate over the blocks from offset `first` in chunks of `size`. The last chunk may be smaller."""
         return self._iter_chunks(range(self.updates[0].start + first, self.updates[-1].stop), size, 0, 1)
 

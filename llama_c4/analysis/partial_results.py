@@ -14,7 +14,7 @@ from typing import Any
 
 from llama_c4.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.config.errors import CheckpointError
-from llama_c4.dynamics.recording.partial_result import SearchState
+from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 
@@ -68,7 +68,7 @@ class Part:
         return try_lock_folder(self._folder)
 
     @contextmanager
-    def search_state(self) -> Iterator[SearchState]:
+    def open_search_state(self) -> Iterator[ResumeState]:
         """Yield the state dict of an iterative search, restored from an interrupted process if one saved it.
 
         The state can be gigabytes, so it is written only on an interrupt. A killed process saves nothing.
@@ -77,7 +77,7 @@ class Part:
             TrainingError: The state cannot be written.
         """
         path = self._folder / SEARCH_FILE
-        state: SearchState = read_checkpoint(path).parts["search"] if path.exists() else {}
+        state: ResumeState = read_checkpoint(path).parts["search"] if path.exists() else {}
         try:
             yield state
         except (KeyboardInterrupt, SystemExit):

@@ -26,7 +26,7 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.hvp_backends import HESSIANS, use_hvp_backend
+from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_files import load_probe_set
 from llama_c4.dynamics.probe_sets import spread_set
@@ -192,7 +192,7 @@ def _build_curvature_studies(inputs: _StudyInputs) -> list[Study]:
     threshold = build_threshold(
         inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
     )
-    hessian = HESSIANS[inputs.config.dynamics.hessian]
+    hessian = HVP_BACKENDS[inputs.config.dynamics.hessian]
     return [CurvatureStudy(inputs.model, probe_set, threshold, inputs.settings, _build_progress(), hessian=hessian)]
 
 
@@ -276,7 +276,7 @@ def _build_alignment_studies(inputs: _StudyInputs) -> list[Study]:
     ]
     workers = inputs.analyzed.workers if settings.consensus else []
     batch_size = settings.batch_size or config.training.micro_batch_size
-    hessian = HESSIANS[config.dynamics.hessian]
+    hessian = HVP_BACKENDS[config.dynamics.hessian]
     return [
         AlignmentStudy(
             inputs.model, epoch, workers, settings, batch_size=batch_size, progress=_build_progress(), hessian=hessian

@@ -59,7 +59,7 @@ class AnalysisConfig:
     """
 
 
-GROUP = AuxiliaryGroup(
+ANALYSIS_GROUP = AuxiliaryGroup(
     AnalysisConfig,
     name="analysis",
     subject="an analysis",
@@ -79,7 +79,7 @@ def parse_analysis_config(overrides: Sequence[str]) -> AnalysisConfig:
     Raises:
         ConfigError: Lists every invalid override.
     """
-    return GROUP.parse_overrides(overrides, read_tree(conf_dir() / "analysis.yaml"))
+    return ANALYSIS_GROUP.parse_overrides(overrides, read_tree(conf_dir() / "analysis.yaml"))
 
 
 def parse_at(text: str | None) -> UpdateSelection:

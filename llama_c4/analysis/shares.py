@@ -14,7 +14,7 @@ from typing import Any, cast
 from llama_c4.analysis.measurement import merge_parts, run_part
 from llama_c4.analysis.partial_results import make_result_folder
 from llama_c4.analysis.runner import Analysis, format_result, open_analysis, select_checkpoints
-from llama_c4.analysis.settings import GROUP, AnalysisConfig, UpdateSelection
+from llama_c4.analysis.settings import ANALYSIS_GROUP, AnalysisConfig, UpdateSelection
 from llama_c4.config.errors import TrainingError
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
 
@@ -84,4 +84,4 @@ def state_result(**of_state: Any) -> str:
 def _open_from_arguments(
     *, state: str, settings: Mapping[str, Any], overrides: list[str], worker: int | None
 ) -> Analysis:
-    return open_analysis(Path(state), GROUP.restore(settings), overrides, worker)
+    return open_analysis(Path(state), ANALYSIS_GROUP.restore(settings), overrides, worker)

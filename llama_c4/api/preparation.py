@@ -20,13 +20,13 @@ from llama_c4.data.preparation.prepare import prepare as prepare_cache
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.data_checks import format_prepare_command
-from llama_c4.runtime.process_state import library_call
+from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.training_plan import build_plan
 
 logger = get_logger(__name__)
 
 
-@library_call()
+@restore_process_state()
 def prepare(config: RunConfig | DictConfig) -> Path:
     """Build a run's token cache, or check the existing cache, and return its folder.
 

@@ -20,13 +20,13 @@ from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import check_first_job
-from llama_c4.runtime.process_state import library_call
+from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import
 from llama_c4.runtime.torchrun_env import report_errors_on_rank_zero
 
 
-@library_call()
+@restore_process_state()
 def train(config: RunConfig | DictConfig) -> Path:
     """Train a run until its token budget is used up, and return the run folder. A stopped run is resumed.
 

@@ -34,7 +34,7 @@ from llama_c4.log import get_logger
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.measure import measure_runs
 from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
-from llama_c4.profiling.records import RECORDS, check_output_writable
+from llama_c4.profiling.records import BENCHMARKS_FILE, check_output_writable
 from llama_c4.runtime.atomic_io import append_json_line, write_text
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
@@ -48,7 +48,7 @@ ACCUMULATION_OVERRIDES = {
     "training.micro_batch_size": 4,
 }
 PACKED_OVERRIDES: dict[str, str | int] = {"topology": "packed4_awc", "training.batch_tokens": 128 * 1024}
-RUNS: Mapping[str, Mapping[str, str | int]] = {
+RUN_OVERRIDES: Mapping[str, Mapping[str, str | int]] = {
     "20m": {"training.batch_tokens": 128 * 1024, "training.micro_batch_size": 128},
     "packed-4": {**PACKED_OVERRIDES, "training.micro_batch_size": 32},
     "accumulation-graph": {**ACCUMULATION_OVERRIDES, "runtime.cuda_graph": "true"},
@@ -68,7 +68,7 @@ TRIAL_ARGS = {
     "parity": "--skip compiled runtime.device=cpu runtime.threads=1",
     "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
-SUITE_STEPS = ("parity", *RUNS, "output-head", "tuner")
+SUITE_STEPS = ("parity", *RUN_OVERRIDES, "output-head", "tuner")
 Results = Mapping[str, Result]
 
 
@@ -177,7 +177,7 @@ def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
 
     With `is_trial`, the number of micro-batches stays the same, but each holds one short sequence.
     """
-    settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUNS[run]}
+    settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUN_OVERRIDES[run]}
     if is_trial:
         targets = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
         batch = {"training.batch_tokens": int(settings["training.batch_tokens"]) // targets * 16}
@@ -280,13 +280,15 @@ def main() -> None:
     parser.add_argument(
         "--runs", nargs="+", choices=SUITE_STEPS, default=SUITE_STEPS, metavar="RUN", help=", ".join(SUITE_STEPS)
     )
-    parser.add_argument("--records", type=Path, default=RECORDS, metavar="FILE", help=f"default: {RECORDS}")
+    parser.add_argument(
+        "--records", type=Path, default=BENCHMARKS_FILE, metavar="FILE", help=f"default: {BENCHMARKS_FILE}"
+    )
     parser.add_argument("--budget-minutes", type=float, default=9.5, metavar="M", help="limit the total time")
     parser.add_argument("--trial", action="store_true", help="run a smoke test with a tiny model on the CPU")
     options = parser.parse_args()
     if not options.trial and not torch.cuda.is_available():
         parser.exit(2, f"torch {torch.__version__} found no CUDA device. Use --trial for a smoke test on the CPU.\n")
-    names = [name for name in options.runs if not options.trial or name in RUNS or name in TRIAL_ARGS]
+    names = [name for name in options.runs if not options.trial or name in RUN_OVERRIDES or name in TRIAL_ARGS]
     try:
         exit_code = run_suite(
             names, records=options.records, budget_minutes=options.budget_minutes, is_trial=options.trial

@@ -70,9 +70,9 @@ PEERS = {
     "litgpt, same levers": Peer("litgpt", has_our_settings=True),
     "litgpt, same levers, compiled": Peer("litgpt", has_our_settings=True, is_compiled=True),
 }
-TRAINER = "transformers Trainer"
-CANDIDATES = (*PEERS, TRAINER)
-DEFAULT_CANDIDATES = ("llama_c4", "plain torch", "transformers", TRAINER, "transformers, same levers")
+HF_TRAINER_NAME = "transformers Trainer"
+CANDIDATES = (*PEERS, HF_TRAINER_NAME)
+DEFAULT_CANDIDATES = ("llama_c4", "plain torch", "transformers", HF_TRAINER_NAME, "transformers, same levers")
 
 Step = Callable[[Batch], float]
 """Function that processes one micro-batch and returns its mean loss."""
@@ -97,7 +97,7 @@ def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> 
 
 
 def _measure(name: str, options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
-    if name == TRAINER:
+    if name == HF_TRAINER_NAME:
         return _measure_trainer(options, weights, turns)
     peer, batches = PEERS[name], _sample_batches(options)
     step = _build_our_step(options, peer) if peer.model is None else _build_peer_step(options, peer, weights)
@@ -249,7 +249,7 @@ def main(args: Sequence[str] | None = None) -> None:
     parser.add_argument("--evaluation", action="store_true", help="measure only the forward pass and loss")
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(DEFAULT_CANDIDATES))
     options = parser.parse_args(args)
-    names = [name for name in options.candidates if name != TRAINER or not options.evaluation]
+    names = [name for name in options.candidates if name != HF_TRAINER_NAME or not options.evaluation]
     with tempfile.TemporaryDirectory() as folder:
         weights = Path(folder) / "weights"
         candidates = {name: partial(_measure, name, options, weights) for name in dict.fromkeys(["llama_c4", *names])}

@@ -16,7 +16,7 @@ from llama_c4.campaign.tables import format_rankings, format_status_table
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.launch.clusters import load_cluster
-from llama_c4.launch.stages import SUCCESSFUL, Cluster, Stage
+from llama_c4.launch.stages import SUCCESSFUL_STATES, Cluster, Stage
 from llama_c4.launch.sweeps.cost_forecast import (
     check_data,
     forecast_stages,
@@ -132,7 +132,7 @@ def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
     print(format_rankings(read_results(campaign)))
     logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
     states = {status.state for status in cluster.read_statuses(folder, stages)}
-    return EXIT_STOPPED if "stopped" in states else int(not states <= set(SUCCESSFUL))
+    return EXIT_STOPPED if "stopped" in states else int(not states <= set(SUCCESSFUL_STATES))
 
 
 def _format_dry_run(

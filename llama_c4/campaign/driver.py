@@ -15,13 +15,13 @@ from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.campaign.definition import diff_definitions, load_definition
-from llama_c4.campaign.paths import CLUSTER, DEFINITION, stage_folder
+from llama_c4.campaign.paths import CLUSTER_FILE, DEFINITION_FILE, stage_folder
 from llama_c4.campaign.plans import read_candidates, write_candidates, write_plan
-from llama_c4.campaign.schema import SELECT, CampaignDefinition
+from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import list_recipe_differences, recipe_identity
-from llama_c4.config.legacy_presets import CORRECTIONS, recompose_with_defaults
+from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.manifest import count_submitted
 from llama_c4.launch.settings.resources import read_resources
@@ -54,12 +54,13 @@ def open_campaign(folder: Path) -> Campaign:
     Raises:
         CheckpointError: The folder holds no campaign, or its setup was interrupted.
     """
-    if not (folder / DEFINITION).is_file():
+    if not (folder / DEFINITION_FILE).is_file():
         raise CheckpointError(
-            f"{folder} is not a campaign folder ({DEFINITION} is missing). Pass the folder that `llama-c4 campaign` "
+            f"{folder} is not a campaign folder ({DEFINITION_FILE} is missing). "
+            f"Pass the folder that `llama-c4 campaign` "
             "printed, or run that command again if it was interrupted."
         )
-    return Campaign(folder, load_definition(folder / DEFINITION), str(read_json(folder / CLUSTER)["on"]))
+    return Campaign(folder, load_definition(folder / DEFINITION_FILE), str(read_json(folder / CLUSTER_FILE)["on"]))
 
 
 def set_up_campaign(
@@ -80,12 +81,12 @@ def set_up_campaign(
     except OSError as error:
         raise CheckpointError(f"{folder} cannot be created ({error.strerror}). Choose another --folder.") from error
     with FolderLock(folder):
-        if (folder / DEFINITION).exists():
+        if (folder / DEFINITION_FILE).exists():
             _check_same_campaign(definition, candidates, folder, on=on)
             for stage, runs in candidates.items():  # refresh the Hydra settings and hydra.job.env_copy values
                 store_jobs(stage_folder(folder, stage), describe_candidates(runs))
             if open_campaign(folder).definition != definition:
-                write_text(folder / DEFINITION, write_tree(definition.to_dict()))
+                write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
         else:
             _write_campaign(definition, candidates, folder, on=on)
     return open_campaign(folder)
@@ -122,7 +123,7 @@ def build_stages(definition: CampaignDefinition, *, on: str) -> list[Stage]:
             if not is_last:
                 stages.append(
                     Stage(
-                        name=f"{SELECT}{round_.name}",
+                        name=f"{SELECTION_JOB_PREFIX}{round_.name}",
                         num_slots=1,
                         call=SELECT_CALL,
                         after=(round_.name,),
@@ -146,8 +147,8 @@ def _write_campaign(
         if index == 0:
             seeds = definition.list_rounds(stage)[0].seeds
             write_plan(folder, stage, [run for run in planned if run.seed in seeds])
-    write_json(folder / CLUSTER, {"on": on})
-    write_text(folder / DEFINITION, write_tree(definition.to_dict()))
+    write_json(folder / CLUSTER_FILE, {"on": on})
+    write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
 
 
 def _check_usable(folder: Path) -> None:
@@ -155,7 +156,7 @@ def _check_usable(folder: Path) -> None:
     if not folder.exists():
         return
     names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
-    if names and not names & {DEFINITION, LOCK_FILE}:
+    if names and not names & {DEFINITION_FILE, LOCK_FILE}:
         listing = ", ".join(sorted(names)[:5])
         raise CheckpointError(f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder.")
 
@@ -186,7 +187,7 @@ def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun])
     lines: dict[str, None] = {}
     for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
         # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
-        with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
+        with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTED_OVERRIDES)
         if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
             differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)

@@ -147,7 +147,7 @@ def _render_row(stage: StageResult, entry: RankedRecipe, estimate: RankingEntry 
     remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
     return element(
         "tr",
-        element("td.number", formatting.MISSING if entry.rank is None else str(entry.rank)),
+        element("td.number", formatting.MISSING_VALUE_TEXT if entry.rank is None else str(entry.rank)),
         [element("td.setting", formatting.format_setting(entry.recipe[key])) for key in keys],
         element("td.number", format_loss_with_ci(estimate, digits=6)),
         element("td", "yes" if estimate and estimate.may_be_best else ""),

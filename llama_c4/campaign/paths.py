@@ -18,10 +18,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-DEFINITION = "campaign.yaml"
-CLUSTER = "cluster.json"
-COMPARISON = "comparison.json"
-PRESETS = "presets"
+DEFINITION_FILE = "campaign.yaml"
+CLUSTER_FILE = "cluster.json"
+COMPARISON_FILE = "comparison.json"
+PRESETS_FOLDER = "presets"
 
 
 def stage_folder(folder: Path, stage: str) -> Path:

@@ -24,7 +24,7 @@ from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.settings.launcher_config import parse_key
 from llama_c4.launch.slurm.limits import check_time_budget
 from llama_c4.launch.stages import TRAIN_CALL, Stage
-from llama_c4.launch.sweeps.cluster_sweep import STAGE
+from llama_c4.launch.sweeps.cluster_sweep import SWEEP_STAGE_NAME
 from llama_c4.launch.sweeps.cost_forecast import (
     Forecast,
     ForecastRun,
@@ -41,8 +41,8 @@ from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.profiling.protocol import TimingProtocol
 from llama_c4.profiling.records import (
+    BENCHMARKS_FILE,
     LARGEST_MEMORY_SHARE,
-    RECORDS,
     add_record,
     check_output_writable,
     find_recorded_rate,
@@ -95,7 +95,7 @@ def run_preflight(
     on: str | None,
     rates: Sequence[str],
     measure: bool,
-    records: Path = RECORDS,
+    records: Path = BENCHMARKS_FILE,
 ) -> int:
     """Print the cost forecast and run all checks.
 
@@ -192,11 +192,14 @@ def _plan_sweep(overrides: Sequence[str]) -> Workload:
     jobs = [job for job in sweep.jobs if not is_done(job.config)]
     launch = [] if sweep.launch is None else [sweep.launch]
     return Workload(
-        runs={STAGE: jobs},
-        num_jobs={STAGE: len(jobs)},
+        runs={SWEEP_STAGE_NAME: jobs},
+        num_jobs={SWEEP_STAGE_NAME: len(jobs)},
         outputs=Path(sweep.jobs[0].config.run.output_dir),
         cluster=None if sweep.launch is None else sweep.launcher,
-        stages=[Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=resources) for resources in launch],
+        stages=[
+            Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=resources)
+            for resources in launch
+        ],
     )
 
 

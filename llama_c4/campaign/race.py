@@ -23,10 +23,10 @@ from llama_c4.config.formatting import format_count
 from llama_c4.launch.sweeps.cost_forecast import Forecast
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
-from llama_c4.stats.race import RISK, Race
+from llama_c4.stats.race import DEFAULT_RISK, Race
 from llama_c4.stats.race_risk import estimate_risk
 from llama_c4.stats.seed_variance import Noise
-from llama_c4.stats.t_tests import TIE
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 
 logger = get_logger(__name__)
 
@@ -162,7 +162,9 @@ def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complet
         }
         # Reuse the stored estimate, so that a change to the estimator's code cannot affect a race in progress.
         noise = noise or Noise.from_sd(first_analysis["noise"]["sigma"], first_analysis["noise"]["freedom"])
-    return Race.begin(losses, top=rule.top, tie=rule.tie or TIE, risk=rule.risk or RISK, noise=noise)
+    return Race.begin(
+        losses, top=rule.top, tie=rule.tie or DEFAULT_TIE_MARGIN, risk=rule.risk or DEFAULT_RISK, noise=noise
+    )
 
 
 def _serialize_noise(noise: Noise) -> dict[str, float | None]:
@@ -176,7 +178,7 @@ def _read_configured_noise(rule: Promotion) -> Noise | None:
 def _build_risk_record(rule: Promotion, num_recipes: int, noise: Noise) -> dict[str, Any]:
     """Estimate the probability that the race loses a top recipe. If it exceeds `rule.risk`, suggest settings."""
     assert rule.seeds is not None
-    tie, max_risk = rule.tie or TIE, rule.risk or RISK
+    tie, max_risk = rule.tie or DEFAULT_TIE_MARGIN, rule.risk or DEFAULT_RISK
     risk = estimate_risk(
         num_recipes, rule.seeds, noise, top=rule.top, carry=rule.max_promoted, tie=tie, target=max_risk
     )

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, cast
 from llama_c4.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.campaign.definition import open_definition
 from llama_c4.campaign.driver import build_stages
-from llama_c4.campaign.schema import SELECT, CampaignDefinition
+from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError
@@ -26,7 +26,7 @@ from llama_c4.launch.settings.command_launcher import (
     split_launcher_overrides,
     warn_about_directories,
 )
-from llama_c4.launch.settings.launcher_config import GROUP, LauncherSettings, parse_key, read_launcher
+from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP, LauncherSettings, parse_key, read_launcher
 from llama_c4.launch.settings.resources import (
     ADDITIONAL_PARAMETERS,
     Layer,
@@ -82,15 +82,15 @@ def configure_campaign(
         )
     definition = open_definition(file, split_config_dirs(overrides)[0])
     folder = folder or outputs / "campaigns" / definition.name
-    launcher_choice = [override for override in overrides if parse_key(override) == GROUP]
+    launcher_choice = [override for override in overrides if parse_key(override) == LAUNCHER_GROUP]
     job_settings += list_custom_groups(overrides)
     compose_hydra(
         [*split_config_dirs(overrides)[0], *launcher_choice, *job_settings]
     )  # reports errors once, not per stage
     candidates = compose_candidates(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
     config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
-    if default_launcher and not launcher_choice and config.hydra.runtime.choices[GROUP] == "basic":
-        launcher_choice = [f"{GROUP}={default_launcher}"]
+    if default_launcher and not launcher_choice and config.hydra.runtime.choices[LAUNCHER_GROUP] == "basic":
+        launcher_choice = [f"{LAUNCHER_GROUP}={default_launcher}"]
     launchers = {
         name: read_launcher(overrides, [[*run.overrides, *launcher_choice, *job_settings] for run in runs])
         for name, runs in candidates.items()
@@ -98,14 +98,16 @@ def configure_campaign(
     backend, *other_backends = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
     if other_backends:
         raise ConfigError(
-            f"The stages select the launchers {backend} and {other_backends[0]}. Select one with {GROUP}=NAME."
+            f"The stages select the launchers {backend} and {other_backends[0]}. Select one with {LAUNCHER_GROUP}=NAME."
         )
     layers = _merge_resources(definition, backend, launchers)
     resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
     definition = _store_resources(definition, layers)
     # Same values as the stored resources, but these also record how the user wrote each setting, for error messages.
     stages = [
-        dataclasses.replace(stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECT]))
+        dataclasses.replace(
+            stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECTION_JOB_PREFIX])
+        )
         for stage in build_stages(definition, on=backend)
     ]
     warn_about_directories(config, f"the campaign writes to {folder} (see --folder)")
@@ -117,7 +119,10 @@ def configure_campaign(
 def _merge_resources(
     definition: CampaignDefinition, backend: str, launchers: Mapping[str, LauncherSettings]
 ) -> dict[str, Layer]:
-    """Return the settings of each stage's training jobs, and those of the selection jobs under the key `SELECT`."""
+    """Return the settings of each stage's training jobs.
+
+    The settings of the selection jobs are under the key `SELECTION_JOB_PREFIX`.
+    """
     campaign_layer, layers = read_layer(backend, definition.resources, "resources."), {}
     for name, (_, files, command_line) in launchers.items():
         if errors := check_keys(backend, files | command_line):
@@ -131,7 +136,7 @@ def _merge_resources(
         selection_layer["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
     if list_gpu_requests(training_layer):
         selection_layer |= read_layer(backend, {"gpus": 0}, "select_resources.")
-    layers[SELECT] = merge_layers(
+    layers[SELECTION_JOB_PREFIX] = merge_layers(
         selection_layer, read_layer(backend, definition.select_resources, "select_resources.")
     )
     return layers
@@ -157,5 +162,5 @@ def _store_resources(definition: CampaignDefinition, layers: Mapping[str, Layer]
         name: dataclasses.replace(cast("Any", stage), resources=dump_layer(layers[name]))
         for name, stage in definition.stages.items()
     }
-    changes = {"stages": stages, "resources": {}, "select_resources": dump_layer(layers[SELECT])}
+    changes = {"stages": stages, "resources": {}, "select_resources": dump_layer(layers[SELECTION_JOB_PREFIX])}
     return cast("CampaignDefinition", dataclasses.replace(cast("Any", definition), **changes))

@@ -15,7 +15,7 @@ from typing import Any
 
 from llama_c4.campaign.driver import Campaign
 from llama_c4.campaign.outcomes import build_outcome, read_summary
-from llama_c4.campaign.paths import COMPARISON, PRESETS
+from llama_c4.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER
 from llama_c4.campaign.plans import PlannedRun, read_plan
 from llama_c4.campaign.preset import format_preset
 from llama_c4.campaign.promotion import RankedRecipe, rank_by_loss
@@ -126,15 +126,15 @@ def compute_cost(stages: Sequence[StageResult]) -> Cost:
 
 def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Path]:
     """Write comparison.json and the presets, and return their paths."""
-    written = [campaign.folder / COMPARISON]
+    written = [campaign.folder / COMPARISON_FILE]
     write_json(written[0], build_comparison(campaign, stages))
     presets = build_presets(campaign, stages)
     if presets:
-        make_folder(campaign.folder / PRESETS)
-    for stale in {p.stem for p in (campaign.folder / PRESETS).glob("*.yaml")} - presets.keys():
-        (campaign.folder / PRESETS / f"{stale}.yaml").unlink()
+        make_folder(campaign.folder / PRESETS_FOLDER)
+    for stale in {p.stem for p in (campaign.folder / PRESETS_FOLDER).glob("*.yaml")} - presets.keys():
+        (campaign.folder / PRESETS_FOLDER / f"{stale}.yaml").unlink()
     for name, text in presets.items():
-        written.append(campaign.folder / PRESETS / f"{name}.yaml")
+        written.append(campaign.folder / PRESETS_FOLDER / f"{name}.yaml")
         write_text(written[-1], text)
     return written
 

@@ -19,17 +19,17 @@ from pydantic import Field, TypeAdapter
 from pydantic.dataclasses import dataclass
 
 from llama_c4.campaign.promotion import restrict_recipe, serialize_recipe
-from llama_c4.config.schema import STRICT, Seed
-from llama_c4.stats.t_tests import TIE
+from llama_c4.config.schema import STRICT_VALIDATION, Seed
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 
 DEFAULT_TIE_BREAKERS = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Default tie-breakers for exactly equal losses: the lower value of the first differing key wins."""
-SELECT = "select-"
+SELECTION_JOB_PREFIX = "select-"
 """Name prefix of the selection job that follows a round of runs."""
 
 NonEmptyStr = Annotated[str, Field(min_length=1)]
 PositiveInt = Annotated[int, Field(gt=0)]
-_frozen = dataclass(frozen=True, kw_only=True, config=STRICT)
+_frozen = dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)
 
 
 @_frozen
@@ -61,7 +61,9 @@ class Promotion:
     ties: tuple[NonEmptyStr, ...] = DEFAULT_TIE_BREAKERS
     min_ok: PositiveInt | None = None
     seeds: tuple[PositiveInt, ...] | None = None
-    tie: float | None = Field(default=None, gt=0, description=f"the equivalence margin in nats, such as {TIE}")
+    tie: float | None = Field(
+        default=None, gt=0, description=f"the equivalence margin in nats, such as {DEFAULT_TIE_MARGIN}"
+    )
     risk: float | None = Field(default=None, gt=0, lt=0.5, description="the probability of losing a top recipe")
     carry: PositiveInt | None = None
     noise: float | None = Field(default=None, gt=0, description="the standard deviation across seeds, in nats")

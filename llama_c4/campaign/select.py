@@ -14,11 +14,11 @@ from typing import Any
 
 from llama_c4.campaign.definition import load_definition
 from llama_c4.campaign.outcomes import read_outcomes
-from llama_c4.campaign.paths import DEFINITION, selection_file, stage_folder
+from llama_c4.campaign.paths import DEFINITION_FILE, selection_file, stage_folder
 from llama_c4.campaign.plans import select_candidates, write_plan
 from llama_c4.campaign.promotion import format_too_few_error, promote, rank_by_loss
 from llama_c4.campaign.race import analyse_round, list_survivors, read_analyses
-from llama_c4.campaign.schema import SELECT, CampaignDefinition
+from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.log import get_logger
@@ -41,8 +41,8 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
         CheckpointError: The campaign folder is corrupt, or another process is selecting from the stage.
     """
     folder = Path(folder)
-    definition = load_definition(folder / DEFINITION)
-    source_stage, round_index = definition.locate_round(stage.removeprefix(SELECT))
+    definition = load_definition(folder / DEFINITION_FILE)
+    source_stage, round_index = definition.locate_round(stage.removeprefix(SELECTION_JOB_PREFIX))
     next_stage, later_rounds = (
         definition.next_stage(source_stage),
         definition.list_rounds(source_stage)[round_index + 1 :],

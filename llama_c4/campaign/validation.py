@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from typing import Any
 
-from llama_c4.campaign.schema import SELECT, CampaignDefinition, Promotion, StageDefinition
+from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition, Promotion, StageDefinition
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.fields import get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
@@ -61,8 +61,11 @@ def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
 
 def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
     stage, key = campaign.stages[name], f"stages.{name}"
-    if not _NAME_PATTERN.fullmatch(name) or name.startswith(SELECT):
-        yield f"{key}: expected a name of letters, digits, - and _. The prefix {SELECT} is reserved for selection jobs."
+    if not _NAME_PATTERN.fullmatch(name) or name.startswith(SELECTION_JOB_PREFIX):
+        yield (
+            f"{key}: expected a name of letters, digits, - and _. "
+            f"The prefix {SELECTION_JOB_PREFIX} is reserved for selection jobs."
+        )
     yield from _check_overrides(f"{key}.overrides", stage.overrides)
     yield from _check_distinct(f"{key}.seeds", stage.seeds)
     if stage.seeds is None and campaign.seeds is None:

@@ -38,7 +38,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
 
 KIND_ORDINARY, KIND_PACKED = "ordinary", "packed"
-VERSIONS = {KIND_ORDINARY: 2, KIND_PACKED: 3}
+FORMAT_VERSIONS = {KIND_ORDINARY: 2, KIND_PACKED: 3}
 """Checkpoint kind → format version."""
 
 MAGIC = b"LLAMAC4S"
@@ -112,7 +112,7 @@ def write_checkpoint(
     payload = {"index": json.loads(index), "parts": plain}
     try:
         with atomic_write(path) as file:
-            return _write(file, payload, index, VERSIONS[kind])
+            return _write(file, payload, index, FORMAT_VERSIONS[kind])
     except OSError as error:
         raise TrainingError(describe_write_error(path, error, needed_bytes=count_tensor_bytes(payload))) from error
 
@@ -261,7 +261,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (torch.load failed: {str(error).splitlines()[0]})") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("parts"), dict):
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (the payload has no state dicts)")
-    if _build_checkpoint(path, payload.get("index"), parts={}, version=VERSIONS[verified.kind]) != verified:
+    if _build_checkpoint(path, payload.get("index"), parts={}, version=FORMAT_VERSIONS[verified.kind]) != verified:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (the payload does not match the index)")
     return replace(verified, parts=payload["parts"])
 
@@ -285,7 +285,7 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
         raise CorruptCheckpointError(
             f"{path}: checkpoint is corrupt (footer checksum mismatch); {_OLDER_CHECKPOINT_HINT}"
         )
-    if version not in VERSIONS.values():
+    if version not in FORMAT_VERSIONS.values():
         raise CheckpointError(_describe_version_error(path, version))
     if index_bytes + payload_bytes + FOOTER_BYTES != size:
         expected_size = index_bytes + payload_bytes + FOOTER_BYTES
@@ -306,7 +306,7 @@ _FOREIGN_FILE = "has valid checksums but was not written by llama_c4"
 
 
 def _describe_version_error(path: Path, version: int) -> str:
-    supported = sorted(VERSIONS.values())
+    supported = sorted(FORMAT_VERSIONS.values())
     age = "newer" if version > supported[-1] else "older"
     return (
         f"{path}: format version {version} is {age} than the supported versions ({supported[0]} to {supported[-1]}). "
@@ -348,6 +348,6 @@ def _build_checkpoint(path: Path, index: Any, *, parts: Mapping[str, Any], versi
         )
     except (KeyError, TypeError) as error:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (the index lacks a field)") from error
-    if VERSIONS.get(checkpoint.kind) != version:
+    if FORMAT_VERSIONS.get(checkpoint.kind) != version:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (kind {checkpoint.kind} in a file of format version {version})")
     return checkpoint

@@ -13,9 +13,9 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import diff_settings
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 
-BUDGET_KEYS = (*ALTERNATIVES["the budget"], "data.passes")
+BUDGET_KEYS = (*EXCLUSIVE_KEYS["the budget"], "data.passes")
 """The recipe settings that `training.extend` may change."""
 
 

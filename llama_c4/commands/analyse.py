@@ -47,26 +47,26 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def complete_analysis_override(prefix: str, **_: object) -> list[str]:
     """Complete an override of `analysis.*`, or of a run setting that an analysis may change."""
-    from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP
+    from llama_c4.analysis.settings import ANALYSIS_GROUP, ANALYSIS_KEYS
     from llama_c4.config.overrides.completion import complete_override
 
     key, equals, _value = prefix.partition("=")
-    analysis_keys = {f"{GROUP.name}.{name}": leaf for name, leaf in GROUP.leaves.items()}
+    analysis_keys = {f"{ANALYSIS_GROUP.name}.{name}": leaf for name, leaf in ANALYSIS_GROUP.leaves.items()}
     if key in analysis_keys:
         candidates = [f"{key}={choice}" for choice in analysis_keys[key].choices] if equals else [f"{key}="]
     else:
-        candidates = [f"{name}=" for name in analysis_keys] if "." in key else [f"{GROUP.name}."]
+        candidates = [f"{name}=" for name in analysis_keys] if "." in key else [f"{ANALYSIS_GROUP.name}."]
     run_candidates = [candidate for candidate in complete_override(prefix) if candidate.startswith(ANALYSIS_KEYS)]
     return [candidate for candidate in candidates if candidate.startswith(prefix)] + run_candidates
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, parse_analysis_config, parse_at
+    from llama_c4.analysis.settings import ANALYSIS_GROUP, ANALYSIS_KEYS, parse_analysis_config, parse_at
     from llama_c4.run.published.import_run import resolve_weights_path
 
     paths, all_overrides = split_paths_and_overrides(args)
     launch, all_overrides = read_job_settings(args, all_overrides)
-    analysis_overrides, overrides = GROUP.split(all_overrides)
+    analysis_overrides, overrides = ANALYSIS_GROUP.split(all_overrides)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
     settings, at = parse_analysis_config(analysis_overrides), parse_at(args.at)
     paths = [resolve_checkpoint(resolve_weights_path(path, at=at), args.worker) for path in paths]

@@ -26,7 +26,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     protocol = _build_protocol(args, {"--budget-minutes": args.budget_minutes})
-    from llama_c4.profiling.records import RECORDS
+    from llama_c4.profiling.records import BENCHMARKS_FILE
     from llama_c4.profiling.tuner import run_benchmark
 
     return run_benchmark(
@@ -34,7 +34,7 @@ def run(args: Namespace) -> int:
         protocol,
         tune_extra_settings=args.tune,
         budget_minutes=args.budget_minutes,
-        records=RECORDS,
+        records=BENCHMARKS_FILE,
         profile=args.profile,
     )
 
@@ -54,7 +54,7 @@ def add_packed_arguments(parser: ArgumentParser) -> None:
 
 def run_packed(args: Namespace) -> int:
     from llama_c4.profiling.packed_workers import run_packed_benchmark
-    from llama_c4.profiling.records import RECORDS
+    from llama_c4.profiling.records import BENCHMARKS_FILE
 
     numbers = [arg for arg in args.num_workers if "=" not in arg]  # overrides may follow the numbers
     if invalid := [arg for arg in numbers if not arg.isdecimal() or int(arg) == 0]:
@@ -63,7 +63,7 @@ def run_packed(args: Namespace) -> int:
         [*args.rest, *(arg for arg in args.num_workers if "=" in arg)],
         _build_protocol(args),
         num_workers=[int(arg) for arg in numbers],
-        records=RECORDS,
+        records=BENCHMARKS_FILE,
         profile=args.profile,
     )
 
@@ -75,10 +75,10 @@ def add_throughput_arguments(parser: ArgumentParser) -> None:
 
 
 def run_throughput(args: Namespace) -> int:
-    from llama_c4.profiling.records import RECORDS
+    from llama_c4.profiling.records import BENCHMARKS_FILE
     from llama_c4.profiling.throughput import run_throughput_benchmark
 
-    return run_throughput_benchmark(args.rest, _build_protocol(args), records=RECORDS)
+    return run_throughput_benchmark(args.rest, _build_protocol(args), records=BENCHMARKS_FILE)
 
 
 def _add_timing_options(parser: ArgumentParser, *, profiled: str = "") -> None:

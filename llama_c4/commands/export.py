@@ -86,7 +86,7 @@ def _export_weights(
         from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config
         from llama_c4.config.schema import LlamaConfig, MarkovConfig
-        from llama_c4.config.workers import check_single_model
+        from llama_c4.config.workers import check_model_selection
         from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
 
     if update is None:
@@ -97,7 +97,7 @@ def _export_weights(
     for error in stored.skipped_errors:
         logger.warning(f"skipped a checkpoint: {error}")
     config = parse_config(stored.header.config, source=stored.path)
-    check_single_model(config.topology, worker, source=stored.path)
+    check_model_selection(config.topology, worker, source=stored.path)
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     saved_tokenizer = find_tokenizer(config, stored) if tokenizer else None

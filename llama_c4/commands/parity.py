@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
-from llama_c4.parity.cases import GROUPS
+from llama_c4.parity.cases import CASE_GROUPS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -14,7 +14,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     add_config_dir(parser)
     parser.add_argument(
-        "--skip", action="append", default=[], choices=GROUPS, help="skip a group of checks; repeatable"
+        "--skip", action="append", default=[], choices=CASE_GROUPS, help="skip a group of checks; repeatable"
     )
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import to_hydra_value
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
             return overrides
     except ConfigError:  # `train` will report it
         return overrides
-    other_overrides = [arg for arg in overrides if arg.partition("=")[0] not in ALTERNATIVES["the budget"]]
+    other_overrides = [arg for arg in overrides if arg.partition("=")[0] not in EXCLUSIVE_KEYS["the budget"]]
     fitted_overrides = [*other_overrides, f"training.total_tokens={usable_blocks * length}"]
     batch, warmup = config.training.batch_tokens // length, config.lr_schedule.warmup_steps
     if warmup is None or warmup * batch <= usable_blocks // 2:

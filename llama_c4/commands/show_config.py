@@ -27,7 +27,7 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import run_folder
 from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.validation.validate import FREE_FORM
+from llama_c4.config.validation.validate import VARS_KEY
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -49,7 +49,7 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
     if package:
         names = [name for name in names if name == package.split(".")[0]]
     elif run_settings:
-        names = [name for name in ("hydra", *run_settings, FREE_FORM, *list_extra_nodes(config)) if name in names]
+        names = [name for name in ("hydra", *run_settings, VARS_KEY, *list_extra_nodes(config)) if name in names]
     tree = {
         name: run_settings[name] if name in run_settings else _convert_node(config, name, resolve=resolve)
         for name in names

@@ -73,14 +73,14 @@ def run_workspace(args: Namespace) -> int:
     entity, project = path.split("/", 1) if "/" in path else (read_variable("entity"), path)
     if not entity or not project or "/" in project:
         raise ConfigError(f"{path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
-    from llama_c4.metrics.wandb.workspace import NAME, save_workspace
+    from llama_c4.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
     from llama_c4.results.labels import find_differing_keys
 
     runs = _find_runs(args.rest) if args.rest else []
     url = save_workspace(
         entity,
         project,
-        name=" ".join([NAME, *(resolve_run_path(arg).resolve().name for arg in args.rest)]),
+        name=" ".join([WORKSPACE_NAME, *(resolve_run_path(arg).resolve().name for arg in args.rest)]),
         runs=[stored.name if (stored := read_run(run.path)) and stored.name else run.name for run in runs],
         settings=find_differing_keys([run.settings for run in runs]),
     )

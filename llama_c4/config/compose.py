@@ -26,7 +26,7 @@ from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.composition.user_variables import check_extra_nodes
-from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import find_leaf, get_fields, get_legacy_defaults, get_nullable_sections, leaves
@@ -60,7 +60,7 @@ _GROUP_PREFIXES = {
     "sweep": ("",),
     "topology": ("topology.", "training."),
     "trainer": ("trainer.", "training.", "data.", "lr_schedule.", "evaluation."),
-    CONTROL: ("trainer.", "data.", "training."),
+    CONTROL_GROUP: ("trainer.", "data.", "training."),
 }
 
 
@@ -95,7 +95,7 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
         errors.append(
             f"{key}={applied[key]} has no value: {reason}" if key in applied else f"{key} has no value: {reason}"
         )
-    fallback = composition.defaults.settings | ({"trainer": tree["trainer"]} if config.get(CONTROL) else {})
+    fallback = composition.defaults.settings | ({"trainer": tree["trainer"]} if config.get(CONTROL_GROUP) else {})
     skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
     invalid_keys = {*(request.values.keys() - applied.keys()), *unresolved, *_list_keys_set_by(skipped_groups)}
     return TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
@@ -131,8 +131,8 @@ def check_single_run(overrides: Sequence[str]) -> None:
     ]
     if "sweep" not in composition.request.choices and read_sweep_axes(composition):
         ignored.append(SWEEP_PARAMS)
-    if composition.config.get(LAUNCH):
-        ignored.append(f"{LAUNCH}.*")
+    if composition.config.get(LAUNCH_KEY):
+        ignored.append(f"{LAUNCH_KEY}.*")
     if ignored:
         logger.warning(f"ignoring {' and '.join(ignored)} in a single run. Add -m to run a sweep.")
 
@@ -183,8 +183,8 @@ def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], cho
     errors = []
     if get_dotted(tree, "optim.name") == "normuon":  # users' files written for older versions lack this key
         tree["optim"].setdefault("decay_version", 2)
-    if config.get(CONTROL):
-        errors = apply_control(choices[CONTROL], resolve_settings(config[CONTROL])[0], tree, explicit)
+    if config.get(CONTROL_GROUP):
+        errors = apply_control(choices[CONTROL_GROUP], resolve_settings(config[CONTROL_GROUP])[0], tree, explicit)
         if OmegaConf.select(config, "preset.metrics_only_controls"):
             drop_archive(tree, explicit, dynamics=choices["dynamics"])
     derive_micro_batch_size(tree, explicit)
@@ -231,7 +231,7 @@ def get_selected_choices(overrides: Sequence[str]) -> Mapping[str, str]:
 
 def read_widen(overrides: Sequence[str]) -> object:
     """Return the unvalidated `widen` setting (maximum number of grid extensions) from the config files, or None."""
-    return merge_defaults(read_overrides(overrides))[0].copy().get(WIDEN)
+    return merge_defaults(read_overrides(overrides))[0].copy().get(WIDEN_KEY)
 
 
 def to_yaml(config: RunConfig) -> str:

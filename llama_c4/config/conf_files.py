@@ -39,12 +39,12 @@ def _find_data_dir(name: str, marker: str) -> Path:
     )
 
 
-LAUNCH = "launch"
+LAUNCH_KEY = "launch"
 """The directory of the launcher settings. It is not a config group: launcher settings are not in a run's config."""
-WIDEN = "widen"
+WIDEN_KEY = "widen"
 """The key for the maximum number of automatic extensions of a sweep's grid. Valid only in a multirun."""
 
-CONTROL = "control"
+CONTROL_GROUP = "control"
 """The config group that derives a mini-batch or fresh-data baseline from a full-batch run.
 
 Its keys are used only during composition (see `composition/full_batch_controls.py`) and are not stored with the run.
@@ -88,7 +88,7 @@ def group_choices() -> dict[str, tuple[str, ...]]:
     choices = {
         f.name: {p.stem for p in f.iterdir() if is_choice(p)}
         for f in folders
-        if f.name not in (LAUNCH, "hydra", "wandb") and f.name[0] != "_"
+        if f.name not in (LAUNCH_KEY, "hydra", "wandb") and f.name[0] != "_"
     }
     if find_choice_file(conf_dir(), TUNED_CONFIG_NAME).is_file():
         choices["runtime"].add("tuned")

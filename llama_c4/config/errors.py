@@ -29,6 +29,11 @@ class ConfigError(UserError):
         heading = "" if len(errors) == 1 else f"{len(errors)} errors in the configuration:\n"
         super().__init__(heading + "\n".join(errors))
 
+    @property
+    def faults(self) -> tuple[str, ...]:
+        """The released name of `messages`."""
+        return self.messages
+
 
 class DataError(UserError):
     """A corpus, tokenizer or token cache is missing, corrupt or different from the requested one."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-MISSING = "–"
+MISSING_VALUE_TEXT = "–"
 """Placeholder for a missing value."""
 _CONTROL_NAMES = {"\r": "CARRIAGE RETURN"}
 _UNQUOTED_PATTERN = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
@@ -35,7 +35,7 @@ def format_ranges(numbers: Sequence[int]) -> str:
 def format_duration(value: float | None) -> str:
     """Format seconds in the two largest units: `6 min 50 s`."""
     if value is None or not math.isfinite(value):
-        return MISSING
+        return MISSING_VALUE_TEXT
     if value < 59.5:
         return f"{value:.1f} s" if value < 10 else f"{value:.0f} s"
     days, rest = divmod(round(value), 86_400)

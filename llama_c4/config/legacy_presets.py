@@ -43,7 +43,10 @@ LEGACY_PRESETS = {
 """Config group choice → overrides that restore the values it had in the first release."""
 _OLD_NORMUON_DECAY = "optim.decay_version=1"
 _OLD_PACKED_TOPOLOGY = "topology=packed4_awc"
-CORRECTIONS = {_OLD_NORMUON_DECAY: "optim.decay_version=2", _OLD_PACKED_TOPOLOGY: "topology=packed4_awc_reciprocal"}
+CORRECTED_OVERRIDES = {
+    _OLD_NORMUON_DECAY: "optim.decay_version=2",
+    _OLD_PACKED_TOPOLOGY: "topology=packed4_awc_reciprocal",
+}
 """Override that restores an incorrect default of earlier releases → override for the published behavior."""
 
 
@@ -131,14 +134,14 @@ def find_legacy_run(
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
         if legacy != config and has_run(legacy, suffix=suffix):
-            if set(defaults) - CORRECTIONS.keys():  # `warn_uncorrected` reports the corrections, once per sweep
+            if set(defaults) - CORRECTED_OVERRIDES.keys():  # `warn_uncorrected` reports the corrections, once per sweep
                 changes = "; ".join(list_recipe_differences(legacy, config))
                 logger.warning(
                     f"{run_folder(legacy)} was started with an earlier preset and keeps its values ({changes})"
                 )
             return legacy
         # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
-        is_correction = set(defaults) <= CORRECTIONS.keys()
+        is_correction = set(defaults) <= CORRECTED_OVERRIDES.keys()
         if (
             is_correction
             and _has_other_seed(legacy)
@@ -181,13 +184,15 @@ def has_run(config: RunConfig, *, suffix: str = "") -> bool:
 
 
 def list_superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
-    """List the old defaults (keys of `CORRECTIONS`) that apply to a command, omitting keys that it overrides."""
+    """List the old defaults (keys of `CORRECTED_OVERRIDES`) that apply to a command, except for keys that it sets."""
     applies = {
         _OLD_NORMUON_DECAY: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
         _OLD_PACKED_TOPOLOGY: get_selected_choices(overrides)["topology"] == "packed4_awc_reciprocal",
     }
     overridden = {override.key for override in read_overrides(overrides).task}
-    return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in overridden]
+    return [
+        default for default in CORRECTED_OVERRIDES if applies[default] and default.partition("=")[0] not in overridden
+    ]
 
 
 def list_uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
@@ -212,7 +217,7 @@ def warn_uncorrected(defaults: Iterable[str]) -> None:
     for default in sorted(defaults):
         logger.warning(
             f"keeping {default}, because existing runs of this command were started with it. It differs from the "
-            f"published method; add {CORRECTIONS[default]} to train new runs with the correction."
+            f"published method; add {CORRECTED_OVERRIDES[default]} to train new runs with the correction."
         )
 
 

@@ -23,8 +23,8 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, ConfigDict, Field
 from pydantic.dataclasses import dataclass
 
-STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
-frozen = dataclass(frozen=True, kw_only=True, config=STRICT)
+STRICT_VALIDATION = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
+frozen = dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)
 
 
 def recipe(**options: Any) -> Any:

@@ -101,7 +101,7 @@ def check_worker(topology: TopologyConfig, worker: int, *, source: object) -> No
         )
 
 
-def check_single_model(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
+def check_model_selection(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
     """Check that the selection is one model: an ordinary run, the mean of gossiping workers, or a specific worker.
 
     Raises:

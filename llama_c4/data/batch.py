@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-IGNORED = -100
+IGNORE_INDEX = -100
 """Target value that the loss ignores."""
 
 
@@ -76,7 +76,7 @@ class BatchBuffer:
     def pad(self, row: int, num_targets: int) -> None:
         """Pad a row after its first `num_targets` positions with input 0 and target -100."""
         self._tokens[row, num_targets:] = 0
-        self._targets[row, num_targets:] = IGNORED
+        self._targets[row, num_targets:] = IGNORE_INDEX
         self._num_targets -= self._tokens.shape[1] - num_targets
 
     def to_batch(self) -> Batch:

@@ -51,13 +51,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from llama_c4.config.composition.cache_defaults import MANIFEST
+from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
 from llama_c4.config.errors import DataError
 
-FORMAT = "llama-c4-token-cache"
-VERSION = 1
-DTYPE = "uint16-le"
-TOKENIZER = "tokenizer.json"
+CACHE_FORMAT = "llama-c4-token-cache"
+CACHE_VERSION = 1
+TOKEN_DTYPE = "uint16-le"
+CACHE_TOKENIZER_FILE = "tokenizer.json"
 PARTIAL_SUFFIX = ".partial"
 
 Tokens = NDArray[np.uint16]
@@ -265,7 +265,7 @@ class TokenCache:
             cache = cls(path, manifest)
         except (KeyError, TypeError, AttributeError) as error:
             raise DataError(
-                f"{path / MANIFEST}: invalid version {VERSION} manifest ({error!r}). {_CORRUPT_HINT}"
+                f"{path / MANIFEST_FILE}: invalid version {CACHE_VERSION} manifest ({error!r}). {_CORRUPT_HINT}"
             ) from None
         for split in (cache.train, cache.validation):
             for shard in split.shards:
@@ -301,7 +301,7 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
     Raises:
         DataError: See `TokenCache.open`.
     """
-    file = path / MANIFEST
+    file = path / MANIFEST_FILE
     try:
         manifest = json.loads(file.read_bytes())
     except FileNotFoundError:
@@ -310,12 +310,14 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
         raise DataError(f"{file} cannot be read ({error.strerror}). Set data.cache_dir to a cache folder.") from None
     except ValueError as error:
         raise DataError(f"{file}: invalid JSON ({error}). {_CORRUPT_HINT}") from None
-    if not isinstance(manifest, dict) or manifest.get("format") != FORMAT:
+    if not isinstance(manifest, dict) or manifest.get("format") != CACHE_FORMAT:
         raise DataError(f"{file} is not a token cache manifest. Choose another data.cache_dir.")
-    if manifest.get("version") != VERSION:
-        raise DataError(f"{file} has unsupported version {manifest.get('version')!r}; expected version {VERSION}.")
-    if manifest.get("dtype") != DTYPE:
-        raise DataError(f"{file} has unsupported dtype {manifest.get('dtype')!r}; expected {DTYPE}.")
+    if manifest.get("version") != CACHE_VERSION:
+        raise DataError(
+            f"{file} has unsupported version {manifest.get('version')!r}; expected version {CACHE_VERSION}."
+        )
+    if manifest.get("dtype") != TOKEN_DTYPE:
+        raise DataError(f"{file} has unsupported dtype {manifest.get('dtype')!r}; expected {TOKEN_DTYPE}.")
     if manifest.get("identity") != compute_manifest_identity(manifest):
         raise DataError(f"{file} was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest
@@ -328,7 +330,7 @@ def _format_missing_cache(path: Path, command: str | None) -> str:
     if partial.exists():
         return f"data.cache_dir={path}: preparation is incomplete ({partial.name}). Finish it with {hint}"
     if path.exists():
-        return f"data.cache_dir={path}: not a token cache (no {MANIFEST}). Choose another folder."
+        return f"data.cache_dir={path}: not a token cache (no {MANIFEST_FILE}). Choose another folder."
     cwd_note = "" if path.is_absolute() else f" (in {Path.cwd()})"
     alternative = ", or select an existing cache with data.cache_dir=FOLDER" if command is None else ""
     return f"data.cache_dir={path}: no token cache found{cwd_note}. Create it with {hint}{alternative}"
@@ -348,7 +350,7 @@ def _build_split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSpl
     )
     if split.num_tokens != record["tokens"] or any(s.num_tokens != manifest["shard_tokens"] for s in shards[:-1]):
         raise DataError(
-            f"{path / MANIFEST}: the {name} shards do not add up to {record['tokens']} tokens. {_CORRUPT_HINT}"
+            f"{path / MANIFEST_FILE}: the {name} shards do not add up to {record['tokens']} tokens. {_CORRUPT_HINT}"
         )
     return split
 
@@ -356,5 +358,5 @@ def _build_split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSpl
 def _check_file_name(name: str) -> str:
     """Return a file name from a manifest, rejecting paths that lead out of the cache folder."""
     if Path(name).name != name:
-        raise DataError(f"{MANIFEST}: {name!r} is not a file name in the cache folder")
+        raise DataError(f"{MANIFEST_FILE}: {name!r} is not a file name in the cache folder")
     return name

@@ -31,7 +31,7 @@ from llama_c4.config.schema import (
     TextConfig,
     TokenFilesConfig,
 )
-from llama_c4.data.cache import TOKENIZER, TokenCache, TokenSplit
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, TokenSplit
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
 from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.sources.build import (
@@ -245,7 +245,7 @@ def compare_files(
             it to its end.
     """
     # Keyed by message, so that a file shared by both splits is reported once.
-    differences, tokenizer_file = dict[str, str](), cache.path / TOKENIZER
+    differences, tokenizer_file = dict[str, str](), cache.path / CACHE_TOKENIZER_FILE
     prepared_ns = tokenizer_file.stat().st_mtime_ns if tokenizer_file.exists() else 0  # written before any shard
     for split in ("train", "validation"):
         files = list_files(split)

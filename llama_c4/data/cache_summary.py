@@ -10,7 +10,7 @@ from llama_c4.config.schema import DataConfig, FilesConfig, MarkovConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.sources.json_rows import describe_skipped_rows
-from llama_c4.data.sources.split_names import AMBIGUOUS, infer_split
+from llama_c4.data.sources.split_names import AMBIGUOUS_NAME, infer_split
 from llama_c4.data.sources.text_files import has_row_suffix, strip_compression_suffix
 from llama_c4.data.split_overlap import Overlap, measure_overlap
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
@@ -51,9 +51,10 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
     lines += [f"skipped, {reason}: {_format_files(names)}" for reason, names in skipped.items()]
     if skipped and isinstance(data, FilesConfig):
         lines.append("to train on the skipped files, select them with a glob and set data.split_by_name=false")
-    if AMBIGUOUS in skipped:
+    if AMBIGUOUS_NAME in skipped:
         warnings.append(
-            f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and were not used. Select validation data with "
+            f"{_format_files(skipped[AMBIGUOUS_NAME])} may be held-out data and were not used. "
+            f"Select validation data with "
             "data.validation_files, or treat all files as one corpus with data.split_by_name=false."
         )
     if skipped_rows := describe_skipped_rows(cache.manifest):

@@ -30,8 +30,8 @@ from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
 from llama_c4.data.cache import TokenCache, compute_manifest_identity
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
 
-TOKENS, SEGMENT_ENDS_FILE, INFO_FILE = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
-FIXED_SET_FORMAT, VERSION = "llama-c4-fixed-set", 1
+TOKENS_FILE, SEGMENT_ENDS_FILE, INFO_FILE = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
+FIXED_SET_FORMAT, FIXED_SET_VERSION = "llama-c4-fixed-set", 1
 _CHUNK_TOKENS = 1 << 22
 
 
@@ -138,11 +138,11 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     _check_capacity(cache, spec)
     try:
         with atomic_folder(folder) as temporary:
-            ends, checksum = _write_tokens(temporary / TOKENS, cache, spec)
+            ends, checksum = _write_tokens(temporary / TOKENS_FILE, cache, spec)
             is_packed = cache.train.row_targets is not None
             padded_ends = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
             np.save(temporary / SEGMENT_ENDS_FILE, padded_ends, allow_pickle=False)
-            files = {name: _hash_file(temporary / name) for name in (TOKENS, SEGMENT_ENDS_FILE)}
+            files = {name: _hash_file(temporary / name) for name in (TOKENS_FILE, SEGMENT_ENDS_FILE)}
             info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
             info["identity"] = compute_manifest_identity(info)
             (temporary / INFO_FILE).write_text(format_strict_json(info), encoding="utf-8")
@@ -188,7 +188,7 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
     Raises:
         DataError: The segments or the checksum differ, or the arrays cannot be read.
     """
-    if (folder / TOKENS).exists() and (checksum := _read_published_checksum(folder)) is not None:
+    if (folder / TOKENS_FILE).exists() and (checksum := _read_published_checksum(folder)) is not None:
         _verify_tokens(folder, checksum)
     if get_document_token(model) is None or not (folder / SEGMENT_ENDS_FILE).exists():
         return
@@ -244,13 +244,15 @@ def _read_published_checksum(folder: Path) -> int | None:
 def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
     """Check the tokens of a published set against its checksum, and return them, [M, T + 1]."""
     try:
-        tokens: np.ndarray = np.load(folder / TOKENS, mmap_mode="r", allow_pickle=False)
+        tokens: np.ndarray = np.load(folder / TOKENS_FILE, mmap_mode="r", allow_pickle=False)
         checksum = _compute_checksum([tokens])
     except (OSError, ValueError, EOFError, IndexError) as error:
-        raise DataError(f"{folder / TOKENS} cannot be read as rows of tokens ({error}). Download it again.") from error
+        raise DataError(
+            f"{folder / TOKENS_FILE} cannot be read as rows of tokens ({error}). Download it again."
+        ) from error
     if checksum != expected:
         raise DataError(
-            f"{folder / TOKENS}: the tokens have checksum {checksum}, but {INFO_FILE} records {expected}. "
+            f"{folder / TOKENS_FILE}: the tokens have checksum {checksum}, but {INFO_FILE} records {expected}. "
             "Download the file again."
         )
     return tokens
@@ -268,14 +270,15 @@ def _compare_with_published(folder: Path, cache: TokenCache, spec: FixedSetSpec,
             f"{folder / INFO_FILE} records checksum={expected}, but the tokens in your cache have checksum {checksum}. "
             f"{hint}."
         )
-    if not (folder / TOKENS).exists():
+    if not (folder / TOKENS_FILE).exists():
         return
     # Compare the tokens too: the checksum ignores the order within a row and each row's last target.
     tokens, first = _verify_tokens(folder, expected), 0
     for rows in _read_rows(cache, spec):
         if not np.array_equal(rows, tokens[first : first + len(rows)]):
             raise DataError(
-                f"{folder / TOKENS} differs from the tokens in your cache, although the checksums (which ignore token "
+                f"{folder / TOKENS_FILE} differs from the tokens in your cache, although the checksums (which "
+                f"ignore token "
                 f"order within a row) match. {hint}."
             )
         first += len(rows)
@@ -283,7 +286,9 @@ def _compare_with_published(folder: Path, cache: TokenCache, spec: FixedSetSpec,
 
 def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
     """Memory-map the tokens and the segment ends, dropping the optional leading column of zeros."""
-    tokens, ends = (np.load(folder / name, mmap_mode="r", allow_pickle=False) for name in (TOKENS, SEGMENT_ENDS_FILE))
+    tokens, ends = (
+        np.load(folder / name, mmap_mode="r", allow_pickle=False) for name in (TOKENS_FILE, SEGMENT_ENDS_FILE)
+    )
     if (
         tokens.dtype != np.uint16
         or ends.dtype.kind != "i"
@@ -372,7 +377,7 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
         optional_fields["longest_document"] = cache.manifest["rows"]["longest_document"]
     return {
         "format": FIXED_SET_FORMAT,
-        "version": VERSION,
+        "version": FIXED_SET_VERSION,
         "num_rows": spec.num_rows,
         "context_length": spec.context_length,
         "num_targets": spec.num_rows * spec.context_length,
@@ -386,9 +391,10 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
 
 
 def _check_info(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
-    if info.get("version") != VERSION:
+    if info.get("version") != FIXED_SET_VERSION:
         raise DataError(
-            f"{folder / INFO_FILE} has unsupported version {info.get('version')!r}; expected version {VERSION}."
+            f"{folder / INFO_FILE} has unsupported version {info.get('version')!r}; "
+            f"expected version {FIXED_SET_VERSION}."
         )
     if info.get("identity") != compute_manifest_identity(info):
         raise DataError(

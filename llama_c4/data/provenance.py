@@ -15,21 +15,21 @@ import json
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.composition.cache_defaults import MANIFEST
+from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
 from llama_c4.config.errors import DataError
 
-PROVENANCE = "provenance.json"
+PROVENANCE_FILE = "provenance.json"
 
 
 def read_provenance(cache_dir: Path) -> dict[str, Any]:
     """Read the provenance of a cache. Raises DataError if it is corrupt."""
-    path = cache_dir / PROVENANCE
+    path = cache_dir / PROVENANCE_FILE
     try:
         record = json.loads(path.read_bytes())
         if not isinstance(record, dict):
             raise ValueError("expected a JSON object")
     except (FileNotFoundError, NotADirectoryError):
-        return {"legacy": (cache_dir / MANIFEST).exists()}
+        return {"legacy": (cache_dir / MANIFEST_FILE).exists()}
     except (OSError, ValueError) as error:
         raise DataError(
             f"{path} cannot be read ({error}). Restore it, or remove the cache and prepare it again."

@@ -24,7 +24,7 @@ import numpy as np
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TokenFilesConfig
 from llama_c4.data.cache import Tokens
-from llama_c4.data.fixed_set_files import TOKENS
+from llama_c4.data.fixed_set_files import TOKENS_FILE
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.sources.documents import SourceFile
 from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, infer_split, select_by_name
@@ -145,7 +145,7 @@ class TokenFiles:
         longest, begin = self._data.longest_document, self._data.document_begin
         assert longest is not None and begin is not None
         for path in self._paths["train"]:
-            if path.name == TOKENS:
+            if path.name == TOKENS_FILE:
                 yield from self._read_fixed_set_rows(path)
                 continue
             tokens = self._read(path, "train")
@@ -162,7 +162,7 @@ class TokenFiles:
     def stream(self, split: str) -> Iterator[Tokens]:
         """Yield all tokens of a split, one array per file."""
         for path in self._paths[split]:
-            if path.name == TOKENS:
+            if path.name == TOKENS_FILE:
                 raise DataError(
                     f"{path} contains packed rows, not consecutive tokens. Remove data.longest_document=null."
                 )
@@ -211,7 +211,7 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
     If the folder has a `train_tokens.npy` or `fineweb_train_*.bin` files, only those are used for training.
     """
     folder, files = Path(location).expanduser(), _find_token_files(location)
-    if not files and not (folder / TOKENS).exists():
+    if not files and not (folder / TOKENS_FILE).exists():
         raise DataError(f"data.files={location}: no token files found. Set data.files=FOLDER, a file or a glob.")
     if validation_location is not None:
         validation = _find_validation(validation_location, explicit=True)
@@ -223,7 +223,7 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
             "Set data.validation_files=FOLDER, a file or a glob."
         )
     selection = select_by_name(compute_relative_names(files), explicit=not folder.is_dir())
-    if preferred := [*folder.glob(TOKENS)] or sorted(folder.glob(_FINEWEB_PATTERNS["train"])):
+    if preferred := [*folder.glob(TOKENS_FILE)] or sorted(folder.glob(_FINEWEB_PATTERNS["train"])):
         selection = FileSelection(train=preferred)
     held_out = {path.resolve() for path in validation}
     selection.train = [path for path in selection.train if path.resolve() not in held_out]

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.autograd.forward_ad import dual_level, make_dual, unpack_dual
 from torch.func import functional_call
 
-from llama_c4.data.batch import IGNORED
+from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.dynamics.objective import Objective
 
 
@@ -46,9 +46,9 @@ class GaussNewton:
             probabilities = logits.detach().softmax(dim=-1)
             weighted = probabilities * self._logits_jvp(batch.tokens, vector)
             cotangent = weighted - probabilities * weighted.sum(dim=-1, keepdim=True)
-            mask = (batch.targets != IGNORED).unsqueeze(-1)
+            mask = (batch.targets != IGNORE_INDEX).unsqueeze(-1)
             products = torch.autograd.grad(logits, objective.parameters, cotangent * mask, materialize_grads=True)
-            objective.add(total, products, divisor=objective.probe_set.num_targets)
+            objective.add(total, products, over=objective.probe_set.num_targets)
         return total.to(self.dtype)
 
     @torch.no_grad()

@@ -57,7 +57,7 @@ class DoubleBackward:
         total = objective.zeros(self.dtype if len(objective.probe_set.batches) == 1 else torch.float64)
         for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
             hvps = self._backward(gradients, vector, retain_graph=bool(self._cached_graphs))
-            objective.add(total, hvps, divisor=objective.probe_set.num_targets)
+            objective.add(total, hvps, over=objective.probe_set.num_targets)
         return total.to(self.dtype)
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:

@@ -18,7 +18,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.torch_modes import full_precision
 
 Hessian = DoubleBackward | FiniteDifferences
-HESSIANS: Mapping[HessianForm, type[Hessian]] = {"exact": DoubleBackward, "finite_differences": FiniteDifferences}
+HVP_BACKENDS: Mapping[HessianForm, type[Hessian]] = {"exact": DoubleBackward, "finite_differences": FiniteDifferences}
 
 
 @contextmanager

@@ -118,7 +118,7 @@ class Lanczos:
             torch.div(product, beta, out=self._basis[self.products])
         self._off_diagonal.append(beta)
 
-    def extremes(self, *, top: int, bottom: int, tolerance: float) -> Extremes:
+    def estimate_extremes(self, *, top: int, bottom: int, tolerance: float) -> Extremes:
         """Return the current estimates of the extreme eigenvalues.
 
         Args:
@@ -146,7 +146,7 @@ class Lanczos:
         return Extremes(upper, lower, self.products, self._asymmetry / scale if scale else math.nan, is_converged)
 
     def vectors(self, *, top: int, bottom: int) -> list[Tensor]:
-        """Return the unit Ritz vectors [D] in the order of `extremes`: top, then bottom."""
+        """Return the unit Ritz vectors [D] in the order of `estimate_extremes`: top, then bottom."""
         _, eigenvectors = self._diagonalize()
         count = self.products
         indices = [*range(count - 1, max(count - 1 - top, -1), -1), *range(min(bottom, count))]
@@ -247,7 +247,7 @@ def extreme_eigenvalues(
         lanczos.advance()
         if standing is not None:
             standing |= lanczos.state_dict()
-        if lanczos.extremes(top=top, bottom=bottom, tolerance=tolerance).is_converged:
+        if lanczos.estimate_extremes(top=top, bottom=bottom, tolerance=tolerance).is_converged:
             break
-    extremes = lanczos.extremes(top=top, bottom=bottom, tolerance=tolerance)
+    extremes = lanczos.estimate_extremes(top=top, bottom=bottom, tolerance=tolerance)
     return extremes, lanczos.vectors(top=top, bottom=bottom)

@@ -20,7 +20,7 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.flat_params import FlatLayout
 
 
@@ -53,7 +53,7 @@ class ProbeSet:
         if not self.batches:
             raise ValueError(f"probe set {self.name} has no batches")
         for index, batch in enumerate(self.batches):
-            num_valid = int((batch.targets != IGNORED).sum())
+            num_valid = int((batch.targets != IGNORE_INDEX).sum())
             if num_valid != batch.num_targets or not num_valid:
                 raise ValueError(
                     f"probe set {self.name}: batch {index} has {num_valid} non-ignored targets and "
@@ -165,14 +165,14 @@ class Objective:
         """Compute ∇L, [D], like `gradient`, but return it in float64 ("wide") without rounding to the model's dtype."""
         total = self.zeros()
         for batch in self.probe_set.batches:
-            self.add(total, self.gradients_of_sum(batch), divisor=self.probe_set.num_targets)
+            self.add(total, self.gradients_of_sum(batch), over=self.probe_set.num_targets)
         return total
 
     def batch_gradients(self) -> Iterator[tuple[Tensor, Batch]]:
         """Yield (gradient of the batch's mean loss [D], batch) for each batch."""
         for batch in self.probe_set.batches:
             total = self.zeros()
-            self.add(total, self.gradients_of_sum(batch), divisor=batch.num_targets)
+            self.add(total, self.gradients_of_sum(batch), over=batch.num_targets)
             yield total.to(self.dtype), batch
 
     def gradients_of_sum(self, batch: Batch, *, create_graph: bool = False) -> tuple[Tensor, ...]:
@@ -185,10 +185,10 @@ class Objective:
         """Allocate a zero accumulator, [D]."""
         return torch.zeros(self.size, dtype=dtype, device=self.device)
 
-    def add(self, total: Tensor, tensors: Sequence[Tensor], *, divisor: int) -> None:
-        """Add tensors / divisor to the flat accumulator `total` [D], in the precision of `total`."""
+    def add(self, total: Tensor, tensors: Sequence[Tensor], *, over: int) -> None:
+        """Add `tensors / over` to the flat accumulator `total` [D], in the precision of `total`."""
         for total_view, tensor in zip(self.layout.views(total), tensors, strict=True):
-            total_view.add_(tensor.detach(), alpha=1.0 / divisor)
+            total_view.add_(tensor.detach(), alpha=1.0 / over)
 
     @contextmanager
     def moving(self) -> Iterator[Callable[[Tensor, float], None]]:

@@ -16,10 +16,10 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.objective import ProbeSet
 
-KEY, FORMAT = "probe_set", "llama-c4 probe set 2"
+METADATA_KEY, PROBE_SET_FORMAT = "probe_set", "llama-c4 probe set 2"
 
 
 def save_probe_set(file: BinaryIO, probe_set: ProbeSet) -> None:
@@ -29,8 +29,8 @@ def save_probe_set(file: BinaryIO, probe_set: ProbeSet) -> None:
         tensors[f"tokens.{index}"] = batch.tokens.to("cpu", torch.int32).contiguous()
         tensors[f"targets.{index}"] = batch.targets.to("cpu", torch.int32).contiguous()
     # Use a single metadata key: safetensors writes keys in arbitrary order, and equal sets must give identical files.
-    header = json.dumps({"format": FORMAT, "name": probe_set.name, "digest": probe_set.digest})
-    file.write(safetensors.torch.save(tensors, metadata={KEY: header}))
+    header = json.dumps({"format": PROBE_SET_FORMAT, "name": probe_set.name, "digest": probe_set.digest})
+    file.write(safetensors.torch.save(tensors, metadata={METADATA_KEY: header}))
 
 
 def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSet:
@@ -41,10 +41,10 @@ def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSe
     """
     try:
         with safe_open(path, framework="pt") as file:
-            metadata = json.loads((file.metadata() or {}).get(KEY, "{}"))
-            if metadata.get("format") != FORMAT:
+            metadata = json.loads((file.metadata() or {}).get(METADATA_KEY, "{}"))
+            if metadata.get("format") != PROBE_SET_FORMAT:
                 raise DataError(
-                    f"{path} is not a probe set file (expected format: {FORMAT}). A run that records "
+                    f"{path} is not a probe set file (expected format: {PROBE_SET_FORMAT}). A run that records "
                     "dynamics saves its probe set as dynamics/probe_set_*.safetensors in its run folder."
                 )
             pairs = [
@@ -56,7 +56,7 @@ def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSe
     except (SafetensorError, OSError, json.JSONDecodeError) as error:
         raise DataError(f"{path} cannot be read as a probe set ({error}).") from error
     batches = tuple(
-        Batch(tokens.to(device), targets.to(device), int((targets != IGNORED).sum())) for tokens, targets in pairs
+        Batch(tokens.to(device), targets.to(device), int((targets != IGNORE_INDEX).sum())) for tokens, targets in pairs
     )
     try:
         probe_set = ProbeSet(metadata["name"], batches)

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 
 STANDARD_ERRORS = 5
@@ -64,4 +64,4 @@ def _target_losses(model: nn.Module, batch: Batch) -> torch.Tensor:
     logits = model(batch.tokens).flatten(0, 1)  # [B, T, V] → [B·T, V]
     targets = batch.targets.flatten()
     losses = cross_entropy(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets, reduction="none")
-    return losses[targets != IGNORED].double().cpu()
+    return losses[targets != IGNORE_INDEX].double().cpu()

@@ -49,7 +49,7 @@ class ValidationScope:
 class EpochEndProbe:
     """Base class for probes that run at the end of every virtual epoch. Subclasses implement `measure`."""
 
-    def due(self, update: Update) -> bool:
+    def should_measure(self, update: Update) -> bool:
         """Return whether the update ends a virtual epoch."""
         return update.ends_epoch
 

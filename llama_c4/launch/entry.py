@@ -18,7 +18,7 @@ from llama_c4.launch.allocation import limit_threads, read_allocated_cores
 from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, was_cancelled
 from llama_c4.launch.paths import SlotPaths, read_record
 from llama_c4.launch.slurm.requeue import read_restart_count, record_timeout_and_check_limit, requeue
-from llama_c4.launch.stages import SUCCESSFUL
+from llama_c4.launch.stages import SUCCESSFUL_STATES
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
@@ -73,7 +73,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     paths = SlotPaths(Path(folder), stage, slot)
     _redirect_output(paths.log)
     previous_record = read_record(paths)
-    if previous_record is not None and previous_record.job == task_id and previous_record.state in SUCCESSFUL:
+    if previous_record is not None and previous_record.job == task_id and previous_record.state in SUCCESSFUL_STATES:
         # SLURM 24 restarts a job that was preempted with a grace period, even if the job then ran to completion.
         logger.info("SLURM restarted this job, but it is already finished")
         return

@@ -18,7 +18,7 @@ from llama_c4.launch.manifest import (
     record_submitting,
 )
 from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, read_record, write_record
-from llama_c4.launch.stages import DONE, SlotState, SlotStatus, Stage
+from llama_c4.launch.stages import DONE_STATES, SlotState, SlotStatus, Stage
 from llama_c4.runtime.code_version import compute_source_sha256
 
 IsAlive = Callable[[SlotPaths], bool]
@@ -36,7 +36,7 @@ def enqueue(folder: Path, stages: Sequence[Stage], *, cluster: str, is_alive: Is
             for s in stage_statuses
             if s.state == "pending" and find_latest_submission(submissions, stage.name, s.slot) is not None
         }
-        slots = [s.slot for s in stage_statuses if s.state not in (*DONE, "running") and s.slot not in queued]
+        slots = [s.slot for s in stage_statuses if s.state not in (*DONE_STATES, "running") and s.slot not in queued]
         if slots:
             submission = create_submission(folder, stage, slots, cluster=cluster, source_hash=code_hash)
             record_submitting(folder, submission)

@@ -9,7 +9,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.manifest import list_submitted_stages, read_manifest
 from llama_c4.launch.monitor import summarize_states
-from llama_c4.launch.paths import MANIFEST, SlotPaths
+from llama_c4.launch.paths import JOB_MANIFEST_FILE, SlotPaths
 from llama_c4.launch.stages import Cluster, Stage
 
 
@@ -26,7 +26,7 @@ def show_all(outputs: Path) -> int:
 
 def show_jobs(folder: Path) -> int:
     """Print one line per job and a summary. If `folder` only contains job folders, summarize each of them instead."""
-    if not (folder / MANIFEST).exists() and _find_manifests(folder):
+    if not (folder / JOB_MANIFEST_FILE).exists() and _find_manifests(folder):
         return show_all(folder)
     cluster, stages = _load_job_folder(folder)
     statuses = cluster.read_statuses(folder, stages)
@@ -58,7 +58,7 @@ def _find_manifests(directory: Path) -> list[Path]:
     manifests: dict[Path, Path] = {}
     # `**` does not follow links, such as an outputs/sweeps that points to another disk.
     for pattern in ("**", "*/*"):
-        for path in directory.glob(f"{pattern}/{MANIFEST}"):
+        for path in directory.glob(f"{pattern}/{JOB_MANIFEST_FILE}"):
             if path.parent != directory and (path.parent / "stages").is_dir():
                 manifests.setdefault(path.resolve(), path)
     return sorted(manifests.values(), key=lambda path: path.stat().st_mtime)
@@ -68,6 +68,7 @@ def _load_job_folder(folder: Path) -> tuple[Cluster, list[Stage]]:
     submissions = read_manifest(folder)
     if not submissions:
         raise CheckpointError(
-            f"{folder} has no jobs ({MANIFEST} is missing or empty). List job folders with `llama-c4 jobs [DIR]`."
+            f"{folder} has no jobs ({JOB_MANIFEST_FILE} is missing or empty). "
+            f"List job folders with `llama-c4 jobs [DIR]`."
         )
     return load_cluster(submissions[-1].cluster), list_submitted_stages(submissions)

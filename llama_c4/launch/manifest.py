@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import current_timestamp
-from llama_c4.launch.paths import MANIFEST
+from llama_c4.launch.paths import JOB_MANIFEST_FILE
 from llama_c4.launch.settings.schema import LaunchConfig, load_resources
 from llama_c4.launch.stages import Condition, Stage
 from llama_c4.runtime.atomic_io import append_json_line
@@ -105,13 +105,13 @@ def create_submission(
 def record_submitting(folder: Path, submission: Submission) -> None:
     """Append the line that precedes a submission."""
     fields = {k: v for k, v in _to_dict(submission).items() if k not in ("step", "job", "cancelled")}
-    append_json_line(folder / MANIFEST, {"event": "submitting", "time": current_timestamp(), **fields})
+    append_json_line(folder / JOB_MANIFEST_FILE, {"event": "submitting", "time": current_timestamp(), **fields})
 
 
 def record_event(folder: Path, event: str, submission: Submission, **details: Any) -> None:
     """Append an event: `submitted` (with `job`), `abandoned` (with `reason`) or `cancelled` (with `slots`)."""
     append_json_line(
-        folder / MANIFEST, {"event": event, "time": current_timestamp(), "name": submission.name, **details}
+        folder / JOB_MANIFEST_FILE, {"event": event, "time": current_timestamp(), "name": submission.name, **details}
     )
 
 
@@ -126,7 +126,7 @@ def read_manifest(folder: Path) -> list[Submission]:
     Raises:
         CheckpointError: A line is corrupt.
     """
-    path = folder / MANIFEST
+    path = folder / JOB_MANIFEST_FILE
     if not path.exists():
         return []
     submissions: dict[str, Submission] = {}

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.launch.manifest import count_submitted, find_latest_submission, read_manifest
-from llama_c4.launch.settings.schema import FIELDS
-from llama_c4.launch.stages import ENDED, SUCCESSFUL, Cluster, SlotStatus, Stage
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS
+from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES, Cluster, SlotStatus, Stage
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
@@ -35,7 +35,7 @@ def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: 
     if not cluster.is_local and (outdated := _list_outdated_settings(folder, stages, statuses)):
         hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
         logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
-    all_ended = all(status.state in ENDED for status in statuses)
+    all_ended = all(status.state in TERMINAL_STATES for status in statuses)
     if not all_ended and any(stage.resources.detach for stage in stages):
         cluster.detach(folder)
         return []
@@ -53,16 +53,16 @@ def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Seq
     outdated: dict[str, None] = {}
     for status in statuses:
         submission = find_latest_submission(submissions, status.stage, status.slot)
-        if submission is not None and status.state not in ENDED:
+        if submission is not None and status.state not in TERMINAL_STATES:
             old, new = submission.resources, requested[status.stage]
-            changed = [key for key in FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
+            changed = [key for key in LAUNCH_FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
             outdated |= {old.describe(key): None for key in changed}
     return list(outdated)
 
 
 def collect_outcome(statuses: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
     """Return the exit code (0, 1 if a job failed, or 75 if a job was stopped) and the statuses of the failed jobs."""
-    unsuccessful = [status for status in statuses if status.state not in SUCCESSFUL]
+    unsuccessful = [status for status in statuses if status.state not in SUCCESSFUL_STATES]
     stopped = [status for status in unsuccessful if status.state == "stopped"]
     failed = [status for status in unsuccessful if status.state != "stopped"]
     if stopped:

@@ -14,7 +14,7 @@ from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stages import SlotState
 from llama_c4.runtime.atomic_io import read_json, write_json
 
-MANIFEST = "manifest.jsonl"
+JOB_MANIFEST_FILE = "manifest.jsonl"
 
 
 @dataclass(frozen=True)

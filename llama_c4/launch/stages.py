@@ -113,10 +113,10 @@ class Cluster(Protocol):
         """Block until every job has ended or must be resubmitted. Log each status change, prefixed by `log_prefix`."""
 
 
-SUCCESSFUL = ("succeeded", "skipped")
-DONE = (*SUCCESSFUL, "diverged")
+SUCCESSFUL_STATES = ("succeeded", "skipped")
+DONE_STATES = (*SUCCESSFUL_STATES, "diverged")
 """States that are not resubmitted. A run that diverged would diverge again."""
-ENDED = (*DONE, "failed", "cancelled")
+TERMINAL_STATES = (*DONE_STATES, "failed", "cancelled")
 
 
 def find_blocker(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
@@ -127,7 +127,11 @@ def find_blocker(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
     """
     if stage.condition != "succeeded":
         return ""
-    unsuccessful = [s for s in statuses if s.stage in stage.after and s.state in ENDED and s.state not in SUCCESSFUL]
+    unsuccessful = [
+        s
+        for s in statuses
+        if s.stage in stage.after and s.state in TERMINAL_STATES and s.state not in SUCCESSFUL_STATES
+    ]
     return (
         f"{unsuccessful[0].stage} did not succeed: job {unsuccessful[0].slot} {unsuccessful[0].state}"
         if unsuccessful
@@ -138,4 +142,4 @@ def find_blocker(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
 def is_ready(stage: Stage, statuses: Sequence[SlotStatus]) -> bool:
     """Check whether a stage's dependencies are satisfied."""
     dependencies = [s for s in statuses if s.stage in stage.after]
-    return all(s.state in (ENDED if stage.condition == "ended" else SUCCESSFUL) for s in dependencies)
+    return all(s.state in (TERMINAL_STATES if stage.condition == "ended" else SUCCESSFUL_STATES) for s in dependencies)

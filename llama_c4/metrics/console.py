@@ -23,7 +23,7 @@ from llama_c4.log import get_logger
 from llama_c4.metrics.console_text import RemainingTimeEstimator, format_number, format_record
 from llama_c4.metrics.formatting import format_compact
 from llama_c4.metrics.records import Record
-from llama_c4.metrics.sinks import FINAL, TRAINING, Display
+from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE, TRAINING_PHASE, Display
 from llama_c4.runtime.progress_line import build_live_line, render_progress_line
 from llama_c4.training_plan import TrainingPlan
 
@@ -178,7 +178,7 @@ class PlainSink:
 
     def phase(self, name: str) -> None:
         """Announce the final evaluation, the only long phase that produces no lines."""
-        if name == FINAL and self._time_left.begin_final():
+        if name == FINAL_EVALUATION_PHASE and self._time_left.begin_final():
             remaining = format_duration(self._time_left.seconds_left(self._plan.total_targets))
             self.message(
                 f"evaluating the full validation split, {format_compact(self._final_targets)} targets  {remaining} left"
@@ -221,11 +221,11 @@ class BarSink:
 
     def phase(self, name: str) -> None:
         self._phase = name
-        if name == FINAL:
+        if name == FINAL_EVALUATION_PHASE:
             self._time_left.begin_final()
 
     def close(self, exit_code: int) -> None:
-        self._phase = TRAINING
+        self._phase = TRAINING_PHASE
         self._live.stop()
 
     def _render(self, width: int) -> Text:
@@ -275,5 +275,5 @@ def render_bar(
             (4, f"{format_compact(train['targets_per_second'])}/s"),
         ]
     fields.append((2, f"{format_duration(seconds_left)} left"))
-    label = "" if phase == TRAINING else phase
+    label = "" if phase == TRAINING_PHASE else phase
     return render_progress_line(fraction, fields, width=width, label=label, supports_unicode=supports_unicode)

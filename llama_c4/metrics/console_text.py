@@ -9,15 +9,15 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from llama_c4.config.formatting import MISSING, format_duration
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_duration
 from llama_c4.metrics.formatting import format_compact
-from llama_c4.metrics.records import VALIDATIONS, Record
+from llama_c4.metrics.records import VALIDATION_KINDS, Record
 from llama_c4.training_plan import TrainingPlan
 
 
 def format_number(value: float | None, format_spec: str) -> str:
     """Format a number with a spec such as ".4f", or return a dash for None. NaN and infinity are shown as such."""
-    return MISSING if value is None else format(value, format_spec)
+    return MISSING_VALUE_TEXT if value is None else format(value, format_spec)
 
 
 class RemainingTimeEstimator:
@@ -74,7 +74,7 @@ def format_record(record: Record, *, plan: TrainingPlan, seconds_left: float | N
     """Format a record as one line."""
     if record["kind"] == "train":
         return _format_train(record, plan, seconds_left)
-    if record["kind"] in VALIDATIONS:
+    if record["kind"] in VALIDATION_KINDS:
         return _format_validation(record)
     if record["kind"] == "consensus":
         return _format_consensus(record)

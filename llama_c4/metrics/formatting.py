@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from datetime import timedelta
 
-from llama_c4.config.formatting import MISSING, format_value
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_value
 from llama_c4.runtime.atomic_io import format_bytes
 
 _MAGNITUDE_SUFFIXES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
@@ -15,7 +15,7 @@ _MAGNITUDE_SUFFIXES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 def format_compact(value: float | None) -> str:
     """Format a count or rate with the suffix k, M, B or T, as in 408.1M. Values below 1000 have no suffix."""
     if value is None or not math.isfinite(value):
-        return MISSING if value is None else f"{value:g}"
+        return MISSING_VALUE_TEXT if value is None else f"{value:g}"
     for scale, suffix in _MAGNITUDE_SUFFIXES:
         # 999.95k would print as 1000.0k, so it gets the next suffix.
         if abs(value) >= scale * 0.99995:
@@ -31,12 +31,12 @@ def format_tick(value: float) -> str:
 
 def format_integer(value: float | None) -> str:
     """Format an exact integer with thousands separators."""
-    return MISSING if value is None else f"{value:,.0f}"
+    return MISSING_VALUE_TEXT if value is None else f"{value:,.0f}"
 
 
 def format_loss(value: float | None) -> str:
     """Format a loss to four decimals. NaN and infinity are shown as such."""
-    return MISSING if value is None else f"{value:.4f}"
+    return MISSING_VALUE_TEXT if value is None else f"{value:.4f}"
 
 
 def format_setting(value: object) -> str:
@@ -47,7 +47,7 @@ def format_setting(value: object) -> str:
 def format_age(value: float | None) -> str:
     """Format elapsed seconds in the largest unit that fits, as in `3 h`."""
     if value is None:
-        return MISSING
+        return MISSING_VALUE_TEXT
     age = timedelta(seconds=max(value, 0.0))
     if age < timedelta(minutes=1):
         return f"{age.seconds} s"
@@ -58,12 +58,12 @@ def format_age(value: float | None) -> str:
 
 def format_memory(value: float | None) -> str:
     """Format a byte count in binary units."""
-    return MISSING if value is None else format_bytes(int(value))
+    return MISSING_VALUE_TEXT if value is None else format_bytes(int(value))
 
 
 def format_percent(part: float | None, total: float | None) -> str:
     """Format a fraction as an integer percentage, rounded down so that 100% means done."""
-    return f"{math.floor(100 * part / total)}%" if part is not None and total else MISSING
+    return f"{math.floor(100 * part / total)}%" if part is not None and total else MISSING_VALUE_TEXT
 
 
 def escape_control_characters(text: str) -> str:

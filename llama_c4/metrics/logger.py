@@ -12,7 +12,7 @@ from typing import Any
 
 from llama_c4.metrics.best_validation import BestTracker
 from llama_c4.metrics.records import Record, build_worker_fields, check_record, to_strict
-from llama_c4.metrics.sinks import TRAINING, Display, ExternalSink, JsonlSink, Sink
+from llama_c4.metrics.sinks import TRAINING_PHASE, Display, ExternalSink, JsonlSink, Sink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.metrics.window import StepOutcome, Window
 from llama_c4.training_plan import Progress, Update
@@ -196,7 +196,7 @@ class RunLogger:
     def _leave(self) -> None:
         self._phases.pop()
         for display in self._displays:
-            display.phase(self._phases[-1] if self._phases else TRAINING)
+            display.phase(self._phases[-1] if self._phases else TRAINING_PHASE)
 
     def close(self, exit_code: int = 0) -> None:
         """Close all sinks and displays. Idempotent. Displays close last, because a closing sink may show a message."""

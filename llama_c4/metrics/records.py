@@ -44,9 +44,9 @@ VALIDATION_FIELDS = (
     "num_blocks",
     "seconds",
 )
-VALIDATIONS = ("validation", "final_validation", "training_sample")
+VALIDATION_KINDS = ("validation", "final_validation", "training_sample")
 """Record kinds that have the validation fields."""
-FIELDS = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATIONS, VALIDATION_FIELDS)}
+FIELDS_BY_KIND = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATION_KINDS, VALIDATION_FIELDS)}
 """Kind → required fields. Additional fields and kinds are allowed."""
 
 
@@ -65,7 +65,7 @@ def build_worker_fields(name: str, values: Iterable[tuple[int, float]]) -> dict[
 
 def check_record(record: Record) -> None:
     """Raise ValueError unless a record has its required fields and only scalar values."""
-    missing = [field for field in FIELDS.get(record.get("kind", ""), ("kind",)) if field not in record]
+    missing = [field for field in FIELDS_BY_KIND.get(record.get("kind", ""), ("kind",)) if field not in record]
     if missing:
         raise ValueError(f"a record of kind {record.get('kind')!r} lacks {', '.join(missing)}")
     invalid = {key: type(value).__qualname__ for key, value in record.items() if type(value) not in _SCALAR_TYPES}

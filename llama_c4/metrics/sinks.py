@@ -14,9 +14,9 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.metrics.records import Record, from_line, to_line
 from llama_c4.runtime.atomic_io import describe_write_error
 
-TRAINING = "training"
-"""The default phase. The other phases are startup, evaluation, saving and `FINAL`."""
-FINAL = "final evaluation"
+TRAINING_PHASE = "training"
+"""The default phase. The other phases are startup, evaluation, saving and `FINAL_EVALUATION_PHASE`."""
+FINAL_EVALUATION_PHASE = "final evaluation"
 """The phase that evaluates the full validation split after the last update."""
 LiveState = Literal["starting", "training", "evaluating"]
 """The states that status.json reports for an active run."""
@@ -49,7 +49,7 @@ class Display(Sink, Protocol):
         """Report the updates and targets completed so far. Called after every update, so it must be cheap."""
 
     def phase(self, name: str) -> None:
-        """Report that the run has entered `TRAINING` or another phase."""
+        """Report that the run has entered `TRAINING_PHASE` or another phase."""
 
 
 class JsonlSink:
@@ -174,7 +174,11 @@ class StatusDisplay:
 
     def phase(self, name: str) -> None:
         # status.json reports checkpoint saving as training.
-        states: dict[str, LiveState] = {"startup": "starting", "evaluation": "evaluating", FINAL: "evaluating"}
+        states: dict[str, LiveState] = {
+            "startup": "starting",
+            "evaluation": "evaluating",
+            FINAL_EVALUATION_PHASE: "evaluating",
+        }
         state = states.get(name, "training")
         if state != self._state:
             self._state = state

@@ -30,7 +30,7 @@ class TrainingClock:
         self._paused_at = None
 
     @contextmanager
-    def paused(self) -> Iterator[None]:
+    def exclude_time(self) -> Iterator[None]:
         """Exclude the enclosed code from training time. Has no effect if the clock is already paused."""
         was_running = self._paused_at is None
         self.pause()

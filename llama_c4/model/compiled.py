@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from llama_c4.model.accounting import SOFTMAX_ROWS
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORED, ChunkKernels
+from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORE_INDEX, ChunkKernels
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
 
@@ -66,7 +66,7 @@ def _row_losses(logits: Tensor, labels: Tensor) -> Tensor:
 
 def _softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
     losses, probabilities, is_label = _compute_losses_and_probabilities(logits, labels)
-    gradient = (probabilities - is_label.to(probabilities.dtype)).masked_fill((labels == IGNORED).unsqueeze(1), 0)
+    gradient = (probabilities - is_label.to(probabilities.dtype)).masked_fill((labels == IGNORE_INDEX).unsqueeze(1), 0)
     logits.copy_(gradient)
     return losses
 
@@ -78,5 +78,5 @@ def _compute_losses_and_probabilities(logits: Tensor, labels: Tensor) -> tuple[T
     max_logit = upcast.amax(dim=1, keepdim=True)
     sums = (upcast - max_logit).exp().sum(dim=1, keepdim=True)
     label_logit = upcast.masked_fill(~is_label, 0).sum(dim=1, keepdim=True)  # gather would be a separate kernel
-    losses = (sums.log() - (label_logit - max_logit)).squeeze(1).masked_fill(labels == IGNORED, 0)
+    losses = (sums.log() - (label_logit - max_logit)).squeeze(1).masked_fill(labels == IGNORE_INDEX, 0)
     return losses, (upcast - max_logit).exp() / sums, is_label

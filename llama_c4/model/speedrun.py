@@ -44,11 +44,11 @@ from llama_c4.model.speedrun_layers import (
     select_gates,
 )
 from llama_c4.model.speedrun_layout import (
-    ATTENTION,
+    ATTENTION_LAYERS,
     GATE_CHANNELS,
-    GROUPS,
-    HEADS,
-    LAYERS,
+    NUM_GROUPS,
+    NUM_HEADS,
+    NUM_LAYERS,
     NUM_VALUE_EMBEDDINGS,
     UNUSED_MLP_INDEX,
     bank_lr_multipliers,
@@ -107,7 +107,7 @@ class Speedrun(LanguageModel):
         products: torch.dtype | None = None,
     ) -> None:
         super().__init__()
-        device, head_size = torch.device(device), config.hidden_size // HEADS
+        device, head_size = torch.device(device), config.hidden_size // NUM_HEADS
         self._config, self.loss_impl = config, loss
         self.uses_flex_attention = attention == "flex"
         self.banks = bank_lr_multipliers()
@@ -133,15 +133,15 @@ class Speedrun(LanguageModel):
         saved = {f"ve {i}": e for i, e in enumerate(F.embedding(tokens + offsets, self.value_embeds))}
         saved |= {"x0": x0, "gates 0": self._gates(0, x0)}
         context, x = self._build_context(tokens), x0
-        for layer in range(LAYERS - 1):
+        for layer in range(NUM_LAYERS - 1):
             if layer == 4:
                 saved["gates 1"] = self._gates(1, x)
-            x = self.maybe_checkpoint(self._layer, layer, x, dict(saved), context)
+            x = self.maybe_checkpoint(self._apply_layer, layer, x, dict(saved), context)
             if layer in (3, 7):
                 saved[f"c{layer}"] = x
         saved["c9"] = x
-        x, saved["b10"] = self.maybe_checkpoint(self._last_layer, x, dict(saved), context)
-        return rms_norm(self.maybe_checkpoint(self._final_mix, x, saved))
+        x, saved["b10"] = self.maybe_checkpoint(self._apply_last_layer, x, dict(saved), context)
+        return rms_norm(self.maybe_checkpoint(self._apply_final_mix, x, saved))
 
     def subsequence_length(self, length: int) -> int:
         return choose_subsequence_length(self.config, length)
@@ -160,7 +160,7 @@ class Speedrun(LanguageModel):
 
     def _smear(self, e: Tensor) -> Tensor:
         """Mix in the previous embedding: e_t + λ σ(gate · e_t) e_(t-1), where e_(t-1) is not yet smeared."""
-        gate = self.scalars[2 * LAYERS] * torch.sigmoid(precise_linear(e[..., 1:, :GATE_CHANNELS], self.smear_gate))
+        gate = self.scalars[2 * NUM_LAYERS] * torch.sigmoid(precise_linear(e[..., 1:, :GATE_CHANNELS], self.smear_gate))
         return torch.cat((e[..., :1, :], e[..., 1:, :] + gate * e[..., :-1, :]), dim=-2)
 
     def _gates(self, network: int, x: Tensor) -> Tensor:
@@ -173,16 +173,19 @@ class Speedrun(LanguageModel):
         hidden = F.gelu(precise_linear(x, self.mudd_w1[network]))
         return 0.1 * precise_linear(hidden, self.mudd_w2[network], self.mudd_b2[network]), hidden
 
-    def _layer(self, layer: int, x: Tensor, saved: SavedActivations, context: ForwardContext) -> Tensor:
+    def _apply_layer(self, layer: int, x: Tensor, saved: SavedActivations, context: ForwardContext) -> Tensor:
         """Apply one of the layers 0 to 9 to the residual stream."""
         resid, post = (lambdas[2 * layer : 2 * layer + 2] for lambdas in (context.resid_lambdas, context.post_lambdas))
         if layer == 6:
-            x = x + torch.sigmoid(context.scalars[2 * LAYERS + 1]) * select_gates(saved, (1, SKIP_GATE)) * saved["c3"]
+            x = (
+                x
+                + torch.sigmoid(context.scalars[2 * NUM_LAYERS + 1]) * select_gates(saved, (1, SKIP_GATE)) * saved["c3"]
+            )
         else:
             attention_input = rms_norm(saved["c7"] if layer > 7 else x)
             x = resid[0] * x
-            if layer in ATTENTION:
-                value_embedding = self._value_embedding(layer, attention_input, saved)
+            if layer in ATTENTION_LAYERS:
+                value_embedding = self._compute_value_embedding(layer, attention_input, saved)
                 x = x + post[0] * self._attention(layer, attention_input, value_embedding, saved, context)
             if layer in X0_GATES:
                 x = x + select_gates(saved, X0_GATES[layer]) * saved["x0"]
@@ -190,44 +193,44 @@ class Speedrun(LanguageModel):
             return resid[1] * x
         mlp_input = rms_norm(x)
         x = resid[1] * x + post[1] * apply_mlp(layer, mlp_input, context)
-        return x + post[1] * apply_mlp(LAYERS, mlp_input, context) if layer == 8 else x
+        return x + post[1] * apply_mlp(NUM_LAYERS, mlp_input, context) if layer == 8 else x
 
-    def _last_layer(self, x: Tensor, saved: SavedActivations, context: ForwardContext) -> tuple[Tensor, Tensor]:
+    def _apply_last_layer(self, x: Tensor, saved: SavedActivations, context: ForwardContext) -> tuple[Tensor, Tensor]:
         """Apply layer 10. Return the residual stream and the input of the layer's MLP."""
         mu = self._coefficients(0, x)[0].split(1, dim=-1)
         x0, c7 = saved["x0"], saved["c7"]
         mixed = mu[0] * x0 + mu[1] * c7 + mu[2] * x
         x = (1 + mu[5]) * x + mu[3] * x0 + mu[4] * c7
         embedded = torch.cat([m * half for m, half in zip(mu[6:8], saved["ve 3"].chunk(2, dim=-1), strict=True)], -1)
-        values = (embedded + mixed).unflatten(-1, (HEADS, -1))
-        attended = self._attention(LAYERS - 1, rms_norm(c7), values, saved, context)
+        values = (embedded + mixed).unflatten(-1, (NUM_HEADS, -1))
+        attended = self._attention(NUM_LAYERS - 1, rms_norm(c7), values, saved, context)
         x = mu[8] * x + mu[9] * attended + mu[10] * x0
         mlp_input = rms_norm(x)
-        return mu[12] * x + mu[13] * apply_mlp(LAYERS - 1, mlp_input, context), mlp_input
+        return mu[12] * x + mu[13] * apply_mlp(NUM_LAYERS - 1, mlp_input, context), mlp_input
 
-    def _final_mix(self, x: Tensor, saved: SavedActivations) -> Tensor:
+    def _apply_final_mix(self, x: Tensor, saved: SavedActivations) -> Tensor:
         """Add ten saved activations to x, each weighted by one coefficient per group of adjacent channels."""
         names = ("x0", "c7", "c9", "ve 0", "c3", "ve 1", "ve 3", "ve 2", "b10")
         sources = [*(saved[name] for name in names), rms_norm(saved["c7"])]
         shared, hidden = self._coefficients(1, x)
         group_weights = self.mudd_w2g[: len(sources)].flatten(0, 1)
-        per_group = 0.1 * precise_linear(hidden, group_weights).unflatten(-1, (-1, GROUPS))
+        per_group = 0.1 * precise_linear(hidden, group_weights).unflatten(-1, (-1, NUM_GROUPS))
         coefficients = shared[..., : len(sources), None] + per_group  # [..., T, 10, 12]
-        groups = x.unflatten(-1, (GROUPS, -1))
+        groups = x.unflatten(-1, (NUM_GROUPS, -1))
         for k, source in enumerate(sources):
-            groups = groups + coefficients[..., k, :, None] * source.unflatten(-1, (GROUPS, -1))
+            groups = groups + coefficients[..., k, :, None] * source.unflatten(-1, (NUM_GROUPS, -1))
         return groups.flatten(-2)
 
-    def _value_embedding(self, layer: int, attention_input: Tensor, saved: SavedActivations) -> Tensor | None:
+    def _compute_value_embedding(self, layer: int, attention_input: Tensor, saved: SavedActivations) -> Tensor | None:
         """Return the layer's gated value embedding, [..., T, 6, value size], or None if it has none."""
-        table = ATTENTION[layer].value_embedding_index
+        table = ATTENTION_LAYERS[layer].value_embedding_index
         if table is None:
             return None
         embedded = saved[f"ve {table}"]
         gate_input = torch.cat([x[..., : GATE_CHANNELS // 2] for x in (attention_input, embedded)], dim=-1)
         gate = 2 * torch.sigmoid(precise_linear(gate_input, self.ve_gate_bank[table]))  # [..., T, 6]
         value_size = head_sizes(self.config, layer)[1]
-        return gate.unsqueeze(-1) * embedded.unflatten(-1, (HEADS, -1))[..., :value_size]
+        return gate.unsqueeze(-1) * embedded.unflatten(-1, (NUM_HEADS, -1))[..., :value_size]
 
     def _attention(
         self, layer: int, x: Tensor, value_embedding: Tensor | None, saved: SavedActivations, context: ForwardContext
@@ -294,8 +297,8 @@ def _init_parameter(name: str, shape: tuple[int, ...], config: SpeedrunConfig, r
     weights = torch.zeros(shape, dtype=torch.float64)
     match name:
         case "scalars":
-            weights[: 2 * LAYERS] = torch.tensor((0.5, 1.0)).repeat(LAYERS)
-            weights[2 * LAYERS + 1] = -1.5
+            weights[: 2 * NUM_LAYERS] = torch.tensor((0.5, 1.0)).repeat(NUM_LAYERS)
+            weights[2 * NUM_LAYERS + 1] = -1.5
         case "post_lambdas":
             weights.fill_(1.0)
         case "resid_lambdas":

@@ -24,7 +24,7 @@ from llama_c4.model.ops.flex_attention import build_block_mask
 from llama_c4.model.ops.linear import linear
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
 from llama_c4.model.rope import apply_rope
-from llama_c4.model.speedrun_layout import ATTENTION, HEADS, head_sizes
+from llama_c4.model.speedrun_layout import ATTENTION_LAYERS, NUM_HEADS, head_sizes
 
 NORM_EPS = 2.0**-23
 ROPE_BASE = 1024
@@ -100,13 +100,13 @@ def apply_attention(
     attend: CausalAttention,
 ) -> Tensor:
     """Apply a layer's attention to its normalized input: [..., T, C] → [..., T, C]."""
-    bank_index, kind, _ = ATTENTION[layer]
+    bank_index, kind, _ = ATTENTION_LAYERS[layer]
     inputs, (key_size, value_size) = context.attention_inputs[kind], head_sizes(config, layer)
 
     # Fused QKV projection. Layers with small heads use only part of each head's rows in the bank.
-    w_qk = context.qk_weights[bank_index].view(2 * HEADS, -1, x.shape[-1])[:, :key_size].flatten(0, 1)
+    w_qk = context.qk_weights[bank_index].view(2 * NUM_HEADS, -1, x.shape[-1])[:, :key_size].flatten(0, 1)
     w_v, w_out = context.vo_weights[2 * bank_index : 2 * bank_index + 2]
-    w_v = w_v.view(HEADS, -1, x.shape[-1])[:, :value_size].flatten(0, 1)
+    w_v = w_v.view(NUM_HEADS, -1, x.shape[-1])[:, :value_size].flatten(0, 1)
     qkv = linear(x, torch.cat((w_qk, w_v))) * context.scalars[2 * layer]
     qk = qkv[..., : len(w_qk)].unflatten(-1, (-1, key_size))  # [..., T, 12, K]
     v = qkv[..., len(w_qk) :].unflatten(-1, (-1, value_size))
@@ -132,10 +132,10 @@ def apply_attention(
 
     if layer in XSA_GATES:
         projection = (y * v).sum(-1, keepdim=True) / (v * v).sum(-1, keepdim=True).clamp(min=1e-8)
-        y = y - torch.tanh(select_gates(saved, XSA_GATES[layer], HEADS)).unsqueeze(-1) * projection * v
+        y = y - torch.tanh(select_gates(saved, XSA_GATES[layer], NUM_HEADS)).unsqueeze(-1) * projection * v
     if layer in OUTPUT_GATES:
-        y = select_gates(saved, OUTPUT_GATES[layer], HEADS).unsqueeze(-1) * y
-    w_out = w_out.view(x.shape[-1], HEADS, -1)[..., :value_size].flatten(1)
+        y = select_gates(saved, OUTPUT_GATES[layer], NUM_HEADS).unsqueeze(-1) * y
+    w_out = w_out.view(x.shape[-1], NUM_HEADS, -1)[..., :value_size].flatten(1)
     return context.scalars[2 * layer + 1] * linear(y.flatten(-2), w_out)
 
 
@@ -155,8 +155,8 @@ def build_attention_inputs(
     cap = config.segment_cap if length <= config.context_length else None
     starts = find_segment_starts(tokens == config.document_begin, cap=cap)
     position = torch.arange(length, device=tokens.device, dtype=torch.float64).unsqueeze(-1)
-    partner = torch.arange(HEADS, device=tokens.device).remainder_(2).repeat(2)
-    num_pairs = config.hidden_size // HEADS // 4
+    partner = torch.arange(NUM_HEADS, device=tokens.device).remainder_(2).repeat(2)
+    num_pairs = config.hidden_size // NUM_HEADS // 4
     inputs = {}
     for kind, window, positions in (
         ("narrow", config.short_window, position),
@@ -222,7 +222,7 @@ def _shift_keys(k: Tensor) -> Tensor:
 
 def _pair_heads(x: Tensor) -> Tensor:
     """Reshape [..., T, 6, K] → [..., 2T, 3, K]: heads 0-2 and heads 3-5 become two consecutive positions."""
-    return x.unflatten(-2, (2, HEADS // 2)).flatten(-4, -3)
+    return x.unflatten(-2, (2, NUM_HEADS // 2)).flatten(-4, -3)
 
 
 def _unpair_heads(y: Tensor) -> Tensor:

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 from llama_c4.config.schema import SpeedrunConfig
 
-HEADS, LAYERS, GROUPS, GATE_CHANNELS = 6, 11, 12, 12
+NUM_HEADS, NUM_LAYERS, NUM_GROUPS, GATE_CHANNELS = 6, 11, 12, 12
 """Attention heads, layers, channel groups in the final mixing, and input channels of the small gates."""
 NUM_VALUE_EMBEDDINGS = 4
 """Number of value embedding tables."""
@@ -47,7 +47,7 @@ class AttentionLayer(NamedTuple):
     value_embedding_index: int | None = None
 
 
-ATTENTION = {
+ATTENTION_LAYERS = {
     0: AttentionLayer(0, "paired"),
     1: AttentionLayer(3, "narrow", 0),
     2: AttentionLayer(1, "paired", 1),
@@ -68,20 +68,20 @@ def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
         config.vocab_size,
     )
     return {
-        "qk_bank": (6 * len(ATTENTION), hidden_size // 3, hidden_size),
-        "vo_bank": (2 * len(ATTENTION), hidden_size, hidden_size),
-        "mlp_bank": (LAYERS + 1, 2, intermediate_size, hidden_size),
+        "qk_bank": (6 * len(ATTENTION_LAYERS), hidden_size // 3, hidden_size),
+        "vo_bank": (2 * len(ATTENTION_LAYERS), hidden_size, hidden_size),
+        "mlp_bank": (NUM_LAYERS + 1, 2, intermediate_size, hidden_size),
         "lm_head": (hidden_size, vocab_size),
         "value_embeds": (NUM_VALUE_EMBEDDINGS * vocab_size, hidden_size),
         "smear_gate": (1, GATE_CHANNELS),
-        "ve_gate_bank": (3, HEADS, GATE_CHANNELS),
-        "scalars": (2 * LAYERS + 2,),
-        "post_lambdas": (LAYERS, 2),
-        "resid_lambdas": (LAYERS, 2),
+        "ve_gate_bank": (3, NUM_HEADS, GATE_CHANNELS),
+        "scalars": (2 * NUM_LAYERS + 2,),
+        "post_lambdas": (NUM_LAYERS, 2),
+        "resid_lambdas": (NUM_LAYERS, 2),
         "mudd_w1": (2, gate_size, hidden_size),
         "mudd_w2": (2, 14, gate_size),
         "mudd_b2": (2, 14),
-        "mudd_w2g": (14, GROUPS, gate_size),
+        "mudd_w2g": (14, NUM_GROUPS, gate_size),
         "mudd_gate_w1": (2, gate_size, hidden_size),
         "mudd_gate_w2": (2, 23, gate_size),
         "mudd_gate_b2": (2, 23),
@@ -91,10 +91,10 @@ def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
 
 def bank_lr_multipliers() -> dict[str, tuple[float, ...]]:
     """Return each matrix's learning-rate multiplier in modded-nanogpt: 2 for down projections, 0 if unused, else 1."""
-    mlp = [(0.0, 0.0) if index == UNUSED_MLP_INDEX else (1.0, 2.0) for index in range(LAYERS + 1)]
+    mlp = [(0.0, 0.0) if index == UNUSED_MLP_INDEX else (1.0, 2.0) for index in range(NUM_LAYERS + 1)]
     return {
-        "qk_bank": (1.0,) * 6 * len(ATTENTION),
-        "vo_bank": (1.0,) * 2 * len(ATTENTION),
+        "qk_bank": (1.0,) * 6 * len(ATTENTION_LAYERS),
+        "vo_bank": (1.0,) * 2 * len(ATTENTION_LAYERS),
         "mlp_bank": tuple(m for pair in mlp for m in pair),
     }
 
@@ -112,25 +112,25 @@ def num_embedding_parameters(config: SpeedrunConfig) -> int:
 
 def head_sizes(config: SpeedrunConfig, layer: int) -> tuple[int, int]:
     """Return a layer's (query and key head size, value head size)."""
-    head_size, kind = config.hidden_size // HEADS, ATTENTION[layer].kind
+    head_size, kind = config.hidden_size // NUM_HEADS, ATTENTION_LAYERS[layer].kind
     return (head_size if kind == "wide" else head_size // 2), (head_size // 2 if kind == "narrow" else head_size)
 
 
 def matmul_macs_per_token(config: SpeedrunConfig) -> int:
     """Count the multiply-accumulates with weights in the forward pass of one token."""
     hidden_size, gate_size = config.hidden_size, config.gate_size
-    attention = sum(2 * HEADS * hidden_size * sum(head_sizes(config, layer)) for layer in ATTENTION)
-    mlp = 2 * LAYERS * config.intermediate_size * hidden_size
+    attention = sum(2 * NUM_HEADS * hidden_size * sum(head_sizes(config, layer)) for layer in ATTENTION_LAYERS)
+    mlp = 2 * NUM_LAYERS * config.intermediate_size * hidden_size
     # Count only the rows of mudd_w2, mudd_w2g and mudd_gate_w2 whose outputs the model uses.
-    mixing = gate_size * (4 * hidden_size + 13 + 10 + 10 * GROUPS + 21 + 10)
+    mixing = gate_size * (4 * hidden_size + 13 + 10 + 10 * NUM_GROUPS + 21 + 10)
     return attention + mlp + hidden_size * config.vocab_size + mixing
 
 
 def attention_macs_per_token(config: SpeedrunConfig) -> int:
     """Count the attention multiply-accumulates in the forward pass of one token whose windows are full."""
     windows = {"wide": config.long_window.positions}
-    num_keys = {layer: windows.get(a.kind, config.short_window.positions) + 1 for layer, a in ATTENTION.items()}
-    return sum(HEADS * keys * sum(head_sizes(config, layer)) for layer, keys in num_keys.items())
+    num_keys = {layer: windows.get(a.kind, config.short_window.positions) + 1 for layer, a in ATTENTION_LAYERS.items()}
+    return sum(NUM_HEADS * keys * sum(head_sizes(config, layer)) for layer, keys in num_keys.items())
 
 
 def estimate_activations_per_token(config: SpeedrunConfig, *, is_bfloat16: bool, recompute: bool) -> float:
@@ -151,7 +151,7 @@ def receptive_field(config: SpeedrunConfig) -> int:
     Each attention layer adds its window. Shifted keys and the smeared embedding add one position each.
     """
     long, short = config.long_window.positions + 1, config.short_window.positions
-    return 1 + sum(long if layer.kind == "wide" else short for layer in ATTENTION.values())
+    return 1 + sum(long if layer.kind == "wide" else short for layer in ATTENTION_LAYERS.values())
 
 
 def choose_subsequence_length(config: SpeedrunConfig, length: int) -> int:

@@ -96,7 +96,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
         params = [entry.parameter for entry in matrices]
         states = [self.state[p] for p in params]
         grads = [p.grad for p in params if p.grad is not None]
-        directions = self._rule.directions(states[0]["step"], grads, states)
+        directions = self._rule.compute_directions(states[0]["step"], grads, states)
         for entry, state, direction in zip(matrices, states, directions, strict=True):
             p, group = entry.parameter, entry.group
             lr, lr_ratio = group["lr"], group["lr_ratio"]

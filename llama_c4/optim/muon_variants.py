@@ -19,7 +19,7 @@ from torch import Tensor
 from llama_c4.config.schema import AnvilConfig, MatrixConfig, MuonConfig, NorMuonConfig, SpeedrunOptimConfig
 from llama_c4.optim.momentum_schedule import compute_momentum
 from llama_c4.optim.orthogonalization import (
-    ANVIL,
+    ANVIL_COEFFICIENTS,
     NEWTON_SCHULZ,
     POLAR_EXPRESS,
     frobenius_norm,
@@ -52,7 +52,7 @@ class MatrixRule(Protocol):
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         """Return the shape of each state tensor of a parameter, by key."""
 
-    def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         """Compute the update direction of each matrix. Updates `states` in place and leaves `grads` unchanged.
 
         Args:
@@ -81,7 +81,7 @@ class Muon:
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape)}
 
-    def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], self._momentum)
         x = _stack(nesterov)
         x = x / frobenius_norm(x).clamp(min=1e-7)
@@ -107,7 +107,7 @@ class NorMuon:
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape), "lane_energy": _second_moment_shape(p, longer=True)}
 
-    def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         nesterov = _nesterov_momentum(
             grads, [state["momentum"] for state in states], compute_momentum(step, self._config)
         )
@@ -138,7 +138,7 @@ class Anvil:
         moment_shape = _second_moment_shape(p, longer=self._normalizes_longer_side)
         return {"fast": tuple(p.shape), "slow": tuple(p.shape), "lane_energy": moment_shape}
 
-    def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         config, mu = self._config, compute_momentum(step, self._config)
         is_engaged = config.engage_step is not None and step >= config.engage_step
         weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
@@ -148,7 +148,7 @@ class Anvil:
         nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, weight), mu)
         margin = ANVIL_MARGINS[config.orthogonalize_in]
         x = normalize_frobenius(_stack(nesterov), margin=margin, eps=1e-6)
-        u = orthogonalize(x, ANVIL, dtype=_resolve_dtype(config.orthogonalize_in, x))
+        u = orthogonalize(x, ANVIL_COEFFICIENTS, dtype=_resolve_dtype(config.orthogonalize_in, x))
         dim = -2 if self._normalizes_longer_side else -1
         return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=config.beta2), grads)
 
@@ -156,12 +156,17 @@ class Anvil:
         return state["slow"] * x >= 0
 
 
-RULES: dict[type, Any] = {MuonConfig: Muon, NorMuonConfig: NorMuon, AnvilConfig: Anvil, SpeedrunOptimConfig: Anvil}
+MATRIX_RULES: dict[type, Any] = {
+    MuonConfig: Muon,
+    NorMuonConfig: NorMuon,
+    AnvilConfig: Anvil,
+    SpeedrunOptimConfig: Anvil,
+}
 
 
 def build_rule(config: MatrixConfig) -> MatrixRule:
     """Build the update rule for a config."""
-    rule: MatrixRule = RULES[type(config)](config)
+    rule: MatrixRule = MATRIX_RULES[type(config)](config)
     return rule
 
 

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from typing import Literal
 
 Differences = tuple[float, float, float, float]
-"""Relative errors: losses, first gradient, worst tensor of that gradient, weight change. See `Trace.differences`."""
+"""Relative errors of the losses, the first gradient, that gradient's worst tensor, and the weight change."""
 
 TOLERANCES: dict[str, Differences] = {
     "float64": (1e-13, 1e-13, 1e-12, 1e-11),
     "float32": (1e-5, 1e-5, 1e-4, 1e-3),
     "bfloat16": (1e-3, 3e-2, 0.1, 0.3),
 }
-PLAIN = (
+PLAIN_OVERRIDES = (
     "runtime.attention=reference",
     "runtime.loss=plain",
     "runtime.optimizer_kernel=plain",
@@ -26,7 +26,7 @@ PLAIN = (
 """Reference implementation: eager, unfused operations that follow the formulas directly."""
 AUTO_BACKENDS = ("runtime.attention=auto", "runtime.loss=auto", "runtime.optimizer_kernel=auto")
 BFLOAT16 = ("runtime.precision=bfloat16",)
-SEQUENCES, UPDATES, WORKERS = 3, 2, 2
+NUM_SEQUENCES, NUM_UPDATES, NUM_WORKERS = 3, 2, 2
 """Sequences per update, number of updates and number of packed workers (simulated decentralized training)."""
 LONGER_RUN = ("training.total_updates=6", "training.epoch_updates=6")
 """Six updates: the first, whose gradient is compared, three more before the CUDA graph is captured, and two replays."""
@@ -41,7 +41,7 @@ MULTI_CHUNK_BATCH = (
 DOCUMENT_OVERRIDES = ("model.document_end=2", "model.vocab_size=256", "model.window_blocks=[1,2]")
 """Several documents per sequence and sliding-window layers, which are the cases that FlexAttention is used for."""
 CUDA_GRAPH_OVERRIDES = ("runtime.cuda_graph=true",)
-AVERAGING_OVERRIDES = ("topology=packed4_awc", f"topology.num_workers={SEQUENCES}", "training.micro_batch_size=1")
+AVERAGING_OVERRIDES = ("topology=packed4_awc", f"topology.num_workers={NUM_SEQUENCES}", "training.micro_batch_size=1")
 CHUNKED_LOSS_OVERRIDES = ("runtime.loss=chunked", "runtime.compile=true")
 
 
@@ -88,8 +88,10 @@ CASES = (
     ParityCase("loss=chunked", "plain", "loss", ("runtime.loss=chunked",)),
     ParityCase("optimizer_kernel=fused", "plain", "optimizer", ("runtime.optimizer_kernel=fused",)),
     ParityCase("optimizer_kernel=foreach", "plain", "optimizer", ("runtime.optimizer_kernel=foreach",)),
-    ParityCase(f"{SEQUENCES} micro-steps", "1 micro-step", "accumulation", ("training.micro_batch_size=1",)),
-    ParityCase(f"{WORKERS} packed workers", "sequential", "packed", ("runtime.batch_workers=true",), kind="workers"),
+    ParityCase(f"{NUM_SEQUENCES} micro-steps", "1 micro-step", "accumulation", ("training.micro_batch_size=1",)),
+    ParityCase(
+        f"{NUM_WORKERS} packed workers", "sequential", "packed", ("runtime.batch_workers=true",), kind="workers"
+    ),
     ParityCase("transformers' model", "ours", "transformers", kind="transformers"),
     ParityCase("compiled", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS),
     ParityCase("compiled, full size", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS, kind="full_size"),
@@ -105,4 +107,4 @@ CASES = (
     ),
     ParityCase("precision=bfloat16", "configured", "bfloat16", BFLOAT16, is_bounded=False),
 )
-GROUPS = tuple(dict.fromkeys(row.group for row in CASES))
+CASE_GROUPS = tuple(dict.fromkeys(row.group for row in CASES))

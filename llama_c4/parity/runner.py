@@ -11,7 +11,16 @@ from typing import Literal
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.config.schema import RunConfig, SpeedrunConfig
-from llama_c4.parity.cases import CASES, PLAIN, SEQUENCES, TOLERANCES, UPDATES, WORKERS, Differences, ParityCase
+from llama_c4.parity.cases import (
+    CASES,
+    NUM_SEQUENCES,
+    NUM_UPDATES,
+    NUM_WORKERS,
+    PLAIN_OVERRIDES,
+    TOLERANCES,
+    Differences,
+    ParityCase,
+)
 from llama_c4.parity.trace import Trace, concat_traces, trace_losses
 from llama_c4.parity.transformers_engine import build_transformers_engine
 from llama_c4.run.build import build_engine, resolve_micro_batch_size, set_up_run
@@ -71,7 +80,7 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
     except (DivergedError, RuntimeError) as error:  # a broken kernel must not stop the other cases
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         return f"{case.label:26s} {case.reference_label:12s} NO: {reason}", "failed"
-    differences = variant.differences(reference)
+    differences = variant.compute_differences(reference)
     cells = (case.label, case.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
     if not case.is_bounded:
         return ROW_FORMAT.format(*cells, "not checked", ""), "unbounded"
@@ -98,9 +107,9 @@ class _CaseTracer:
             *([] if any(override.startswith("model=") for override in overrides) else ["model=tiny"]),
             *overrides,
         ]
-        batch = SEQUENCES * compose_config(user_overrides).model.context_length
-        budget = [f"training.batch_tokens={batch}", f"training.micro_batch_size={SEQUENCES}"]
-        budget += [f"training.total_updates={UPDATES}", f"training.epoch_updates={UPDATES}"]
+        batch = NUM_SEQUENCES * compose_config(user_overrides).model.context_length
+        budget = [f"training.batch_tokens={batch}", f"training.micro_batch_size={NUM_SEQUENCES}"]
+        budget += [f"training.total_updates={NUM_UPDATES}", f"training.epoch_updates={NUM_UPDATES}"]
         defaults = ["data=markov", "lr_schedule=constant", "lr_schedule.warmup_steps=1", "runtime.precision=float32"]
         self._common = [*budget, *defaults, *user_overrides]
         self._cached_reference = cache(lambda base, worker: trace_losses(self._compose(*base), worker=worker))
@@ -131,18 +140,27 @@ class _CaseTracer:
     def trace_reference(self, case: ParityCase) -> Trace:
         """Train the reference configuration of a case."""
         return concat_traces(
-            [self._cached_reference(case.shared_overrides, i) for i in range(WORKERS if case.kind == "workers" else 1)]
+            [
+                self._cached_reference(case.shared_overrides, i)
+                for i in range(NUM_WORKERS if case.kind == "workers" else 1)
+            ]
         )
 
     def trace_variant(self, case: ParityCase) -> Trace:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
         if case.kind == "workers":
-            return trace_losses(self._compose("topology=identity", f"topology.num_workers={WORKERS}", *case.overrides))
+            return trace_losses(
+                self._compose("topology=identity", f"topology.num_workers={NUM_WORKERS}", *case.overrides)
+            )
         config = self._compose(*case.shared_overrides, *case.overrides)
         return trace_losses(config, build=build_transformers_engine if case.kind == "transformers" else build_engine)
 
     def _compose(self, *overrides: str) -> RunConfig:
         """Compose a config. If a key is overridden several times, the last override wins."""
         return compose_config(
-            list({override.partition("=")[0]: override for override in (*self._common, *PLAIN, *overrides)}.values())
+            list(
+                {
+                    override.partition("=")[0]: override for override in (*self._common, *PLAIN_OVERRIDES, *overrides)
+                }.values()
+            )
         )

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.workers import num_data_shards, num_workers
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.parity.cases import Differences
 from llama_c4.run.build import Engine, build_engine, count_micro_step_blocks
@@ -57,7 +57,7 @@ class Trace:
     end: Tensor
     sizes: tuple[int, ...]
 
-    def differences(self, other: Trace) -> Differences:
+    def compute_differences(self, other: Trace) -> Differences:
         """Compute four relative errors against the reference trace `other`, whose values are primed below.
 
         For the losses: max |l - l'| / l'. For the gradient: |g - g'| / |g'|, over the whole vector and for the worst
@@ -98,7 +98,7 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     if not workers:
         tokens = tokens[0]
     start, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
-    labels[..., : plan.update(0).end_block, ::8] = IGNORED
+    labels[..., : plan.update(0).end_block, ::8] = IGNORE_INDEX
     losses, gradient, micro_step_blocks, num_splits = (
         [],
         start,
@@ -110,7 +110,7 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
         for first in range(update.first_block, update.end_block, micro_step_blocks):
             rows = slice(first // num_splits, min(first + micro_step_blocks, update.end_block) // num_splits)
             inputs, targets = tokens[..., rows, :-1].contiguous(), labels[..., rows, :].contiguous()
-            num_targets = int((targets != IGNORED).sum())
+            num_targets = int((targets != IGNORE_INDEX).sum())
             engine.accumulate(Batch(inputs.to(runtime.device), targets.to(runtime.device), num_targets), update)
         if update.index == 0:
             gradient = _flatten(_get_gradients(engine))

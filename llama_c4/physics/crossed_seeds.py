@@ -13,7 +13,7 @@ import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.results.final_losses import group_by_recipe
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.stats.variance_components import estimate_variance_components
 
 COMPONENT_NAMES = ("initial weights", "data order", "interaction")
@@ -27,11 +27,13 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     """
     if len(recipes := group_by_recipe(runs)) != 1:
         raise ConfigError(
-            f"found {len(recipes)} recipes, expected one. Pass a folder whose runs differ only in {SEED} and "
+            f"found {len(recipes)} recipes, expected one. Pass a folder whose runs differ only in {SEED_KEY} and "
             f"{DATA_SEED}."
         )
-    losses = {(run.settings[SEED], run.settings.get(DATA_SEED)): run.final_loss for run in runs if not run.is_diverged}
-    init_seeds = sorted({run.settings[SEED] for run in runs})
+    losses = {
+        (run.settings[SEED_KEY], run.settings.get(DATA_SEED)): run.final_loss for run in runs if not run.is_diverged
+    }
+    init_seeds = sorted({run.settings[SEED_KEY] for run in runs})
     data_seeds = sorted({run.settings[DATA_SEED] for run in runs if run.settings.get(DATA_SEED) is not None})
     if missing := [
         (init_seed, data_seed)
@@ -39,7 +41,7 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
         for data_seed in data_seeds
         if losses.get((init_seed, data_seed)) is None
     ]:
-        listed = ", ".join(f"{SEED}={init_seed} {DATA_SEED}={data_seed}" for init_seed, data_seed in missing[:3])
+        listed = ", ".join(f"{SEED_KEY}={init_seed} {DATA_SEED}={data_seed}" for init_seed, data_seed in missing[:3])
         raise ConfigError(f"{len(missing)} seed pairs have no final loss, such as {listed}. Run them first.")
     if min(len(init_seeds), len(data_seeds)) < 2:
         raise ConfigError(

@@ -22,7 +22,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.stability_threshold import compute_stability_scale
 from llama_c4.physics.network import TanhNetwork
 
-EXAMPLES, INPUTS, HIDDEN = 32, 4, 32
+NUM_EXAMPLES, INPUT_SIZE, HIDDEN_SIZE = 32, 4, 32
 
 
 @dataclass(frozen=True)
@@ -48,16 +48,16 @@ def track_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int =
         every: Measure after every `every` updates.
     """
     rng = torch.Generator().manual_seed(seed)
-    network = TanhNetwork((INPUTS, HIDDEN, HIDDEN, 1), rng)
-    x = torch.randn(EXAMPLES, INPUTS, generator=rng)
-    full_batch = Batch(x, torch.sin(1.5 * x.sum(-1)), EXAMPLES)
+    network = TanhNetwork((INPUT_SIZE, HIDDEN_SIZE, HIDDEN_SIZE, 1), rng)
+    x = torch.randn(NUM_EXAMPLES, INPUT_SIZE, generator=rng)
+    full_batch = Batch(x, torch.sin(1.5 * x.sum(-1)), NUM_EXAMPLES)
     objective = Objective(network, ProbeSet("whole set", (full_batch,)))
     hessian = DoubleBackward(objective)
     optimizer = build_optimizer(optim, network, kernel="foreach")
     eigenvectors: list[Tensor] = []
     for update in range(1, updates + 1):
         for p, gradient in zip(objective.parameters, objective.gradients_of_sum(full_batch), strict=True):
-            p.grad = gradient / EXAMPLES
+            p.grad = gradient / NUM_EXAMPLES
         optimizer.step()
         if update % every == 0:
             with hessian.graphs_kept():

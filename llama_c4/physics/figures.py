@@ -16,16 +16,16 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import OptimConfig
 from llama_c4.physics.batch_size import count_updates_with_tuned_lr, measure_noise_scale_at_target
 from llama_c4.physics.edge_of_stability import SharpnessPoint, track_sharpness
-from llama_c4.report.plotting.palette import LIGHT, MARKERS
+from llama_c4.report.plotting.palette import LIGHT_COLORS, MARKERS
 from llama_c4.report.plotting.render import Axes, render_custom_png
 
-ADAM = ["optim=adamw", "optim.beta1=0.9", "optim.beta2=0.99"]
-RUNS: dict[str, dict[str, list[str]]] = {
+ADAM_OVERRIDES = ["optim=adamw", "optim.beta1=0.9", "optim.beta2=0.99"]
+RUN_OVERRIDES: dict[str, dict[str, list[str]]] = {
     "edge_of_stability_gd": {f"lr {lr}": ["optim=sgd", f"optim.lr={lr}"] for lr in (0.1, 0.2, 0.3)},
-    "edge_of_stability_adam": {f"lr {lr}": [*ADAM, f"optim.lr={lr}"] for lr in (0.0025, 0.005, 0.01)},
+    "edge_of_stability_adam": {f"lr {lr}": [*ADAM_OVERRIDES, f"optim.lr={lr}"] for lr in (0.0025, 0.005, 0.01)},
 }
 """Figure name → run label → optimizer overrides."""
-UPDATES, MEASURE_EVERY = 1500, 25
+NUM_UPDATES, MEASURE_EVERY = 1500, 25
 BATCH_SIZES = (4, 8, 16, 32, 64, 128, 256, 512)
 NUM_REPLICAS = 256
 
@@ -39,8 +39,8 @@ def draw_sharpness(axes: Axes, runs: Mapping[str, Sequence[SharpnessPoint]]) -> 
     """Plot the relative sharpness against updates, one line per run."""
     for index, (name, points) in enumerate(runs.items()):
         x, y = [point.update for point in points], [point.sharpness for point in points]
-        axes.plot(x, y, color=LIGHT[f"s{index}"], linewidth=1.4, label=name)
-    axes.axhline(1, color=LIGHT["muted"], linewidth=1, linestyle=(0, (4, 3)))
+        axes.plot(x, y, color=LIGHT_COLORS[f"s{index}"], linewidth=1.4, label=name)
+    axes.axhline(1, color=LIGHT_COLORS["muted"], linewidth=1, linestyle=(0, (4, 3)))
     axes.set(xlabel="updates", ylabel="sharpness / threshold", ylim=(0, 1.6))
 
 
@@ -49,9 +49,9 @@ def draw_batches(axes: Axes, updates: Mapping[int, float], b_noise: float) -> No
     prediction = {size: 1 + b_noise / size for size in updates}
     s_min = sum(updates[size] / prediction[size] for size in updates) / len(updates)
     line = [s_min * value for value in prediction.values()]
-    axes.plot(list(prediction), line, color=LIGHT["muted"], label=f"S (1 + {b_noise:.0f} / B)")
-    axes.plot(list(updates), list(updates.values()), MARKERS[0], color=LIGHT["s0"], label="measured")
-    axes.axvline(b_noise, color=LIGHT["muted"], linewidth=1, linestyle=(0, (4, 3)))
+    axes.plot(list(prediction), line, color=LIGHT_COLORS["muted"], label=f"S (1 + {b_noise:.0f} / B)")
+    axes.plot(list(updates), list(updates.values()), MARKERS[0], color=LIGHT_COLORS["s0"], label="measured")
+    axes.axvline(b_noise, color=LIGHT_COLORS["muted"], linewidth=1, linestyle=(0, (4, 3)))
     axes.set(xscale="log", yscale="log", xlabel="batch size B (examples)", ylabel="updates to target loss")
 
 
@@ -63,11 +63,11 @@ def main() -> None:
     out.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
     titles = ("Gradient descent at the edge of stability", "AdamW at the edge of stability")
-    for title, (name, overrides) in zip(titles, RUNS.items(), strict=True):
+    for title, (name, overrides) in zip(titles, RUN_OVERRIDES.items(), strict=True):
         runs = {}
         for label, optimizer_overrides in overrides.items():
             runs[label] = list(
-                track_sharpness(build_optim_config(optimizer_overrides), updates=UPDATES, every=MEASURE_EVERY)
+                track_sharpness(build_optim_config(optimizer_overrides), updates=NUM_UPDATES, every=MEASURE_EVERY)
             )
             second_half = [point.sharpness for point in runs[label][len(runs[label]) // 2 :]]
             print(

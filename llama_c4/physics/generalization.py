@@ -15,7 +15,7 @@ from statistics import fmean, stdev
 
 from llama_c4.config.errors import UserError
 from llama_c4.metrics import formatting
-from llama_c4.report.plotting.palette import LIGHT, MARKERS
+from llama_c4.report.plotting.palette import LIGHT_COLORS, MARKERS
 from llama_c4.report.plotting.render import Axes, render_custom_png
 from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
 from llama_c4.results.run_summary import RunSummary, scan
@@ -60,7 +60,7 @@ def format_row(recipe: RecipeRuns) -> tuple[str, ...]:
 def _format_seed_mean(recipe: RecipeRuns, get_loss: Callable[[RunSummary], float | None]) -> str:
     losses = [loss for run in recipe.runs if (loss := get_loss(run)) is not None]
     if len(losses) < len(recipe.runs):
-        return formatting.MISSING
+        return formatting.MISSING_VALUE_TEXT
     return formatting.format_loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
 
 
@@ -77,7 +77,7 @@ def draw(axes: Axes, recipes: Sequence[RecipeRuns]) -> None:
         for seed, run in enumerate(recipe.runs):
             x, y = zip(*read_loss_pairs(run), strict=True)
             label = f"{describe_data(recipe)}, {run.update} updates" if seed == 0 else None
-            (line,) = axes.plot(x, y, color=LIGHT[f"s{index}"], linewidth=1.4, label=label)
+            (line,) = axes.plot(x, y, color=LIGHT_COLORS[f"s{index}"], linewidth=1.4, label=label)
             axes.plot(x[-1:], y[-1:], MARKERS[index], color=line.get_color())
     axes.invert_xaxis()
     axes.set(xlabel="loss on a fixed sample of the training set (nats per target)", ylabel="validation loss")

@@ -10,7 +10,7 @@ from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.records import CandidateResult
-from llama_c4.report.plotting.palette import LIGHT, MARKERS, get_line_style
+from llama_c4.report.plotting.palette import LIGHT_COLORS, MARKERS, get_line_style
 from llama_c4.report.plotting.render import Axes, render_custom_png
 from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
 
@@ -49,7 +49,7 @@ def _draw_tuning(axes: Axes, candidates: Sequence[CandidateResult]) -> None:
             if bool(candidate.settings["runtime.compile"]) is is_compiled and candidate.rate
         ]
         grid, variations = [t for t in measured if len(t.settings) == 2], [t for t in measured if len(t.settings) > 2]
-        colour = LIGHT[f"s{index}"]
+        colour = LIGHT_COLORS[f"s{index}"]
         if grid:
             axes.plot(
                 list(map(_micro_batch_size, grid)),
@@ -87,7 +87,7 @@ def _draw_rejected(axes: Axes, rejected: Sequence[CandidateResult]) -> None:
     if not reasons:
         return
     transform = axes.get_xaxis_transform()
-    (marks,) = axes.plot(list(reasons), [0.02] * len(reasons), "x", color=LIGHT["alarm"], label="rejected")
+    (marks,) = axes.plot(list(reasons), [0.02] * len(reasons), "x", color=LIGHT_COLORS["alarm"], label="rejected")
     marks.set_transform(transform)
     for size, texts in reasons.items():
         text = "\n".join(dict.fromkeys(texts))
@@ -104,10 +104,15 @@ def _draw_memory(axes: Axes, measured: Sequence[CandidateResult]) -> None:
         group = [candidate for candidate in measured if bool(candidate.settings["runtime.compile"]) is is_compiled]
         peaks = [candidate.result["peak_memory_bytes"] / 2**30 for candidate in group]
         memory.plot(
-            list(map(_micro_batch_size, group)), peaks, ":.", color=LIGHT[f"s{index}"], linewidth=1.2, markersize=5
+            list(map(_micro_batch_size, group)),
+            peaks,
+            ":.",
+            color=LIGHT_COLORS[f"s{index}"],
+            linewidth=1.2,
+            markersize=5,
         )
     memory.set(ylabel="memory (GiB)", ylim=(0, 1.6 * memory.dataLim.y1))  # below the legend
-    axes.plot([], [], ":.", color=LIGHT["muted"], label="memory")
+    axes.plot([], [], ":.", color=LIGHT_COLORS["muted"], label="memory")
 
 
 def _micro_batch_size(candidate: CandidateResult) -> int:
@@ -130,7 +135,7 @@ def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResu
             list(map(_micro_batch_size, series)),
             [candidate.rate for candidate in series],
         )
-        (line,) = axes.plot(sizes, rates, color=LIGHT[style.colour], marker=style.marker, label=label)
+        (line,) = axes.plot(sizes, rates, color=LIGHT_COLORS[style.colour], marker=style.marker, label=label)
         line.set_dashes(style.dashes or (1, 0))
     sizes = sorted({_micro_batch_size(candidate) for series in candidates.values() for candidate in series})
     axes.set_xscale("log", base=2)
@@ -162,7 +167,7 @@ def _draw_phases(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> Non
     for index, phase in enumerate(next(iter(bars.values()))["part_seconds"]):
         milliseconds = [1000 * result["part_seconds"][phase] for result in bars.values()]
         name = phase.replace("_", " and ")  # forward_backward
-        axes.bar(range(len(bars)), milliseconds, bottom=heights, width=0.7, color=LIGHT[f"s{index}"], label=name)
+        axes.bar(range(len(bars)), milliseconds, bottom=heights, width=0.7, color=LIGHT_COLORS[f"s{index}"], label=name)
         heights = [height + increment for height, increment in zip(heights, milliseconds, strict=True)]
     for position, (height, result) in enumerate(zip(heights, bars.values(), strict=True)):
         rate = f"{formatting.format_compact(result['targets_per_second'])}/s"

@@ -14,7 +14,7 @@ from llama_c4.config.conf_files import list_tuned_paths
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
-from llama_c4.profiling.records import Settings, machine_settings
+from llama_c4.profiling.records import Settings, get_machine_settings
 from llama_c4.runtime.atomic_io import write_text
 
 
@@ -59,7 +59,7 @@ def build_tuned_overrides(overrides: Sequence[str]) -> list[str]:
     `runtime=cpu`, are therefore added as explicit overrides.
     """
     config = compose_config(overrides)
-    preset_keys = {"runtime", *machine_settings(config)}
+    preset_keys = {"runtime", *get_machine_settings(config)}
     non_preset_overrides = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
     recipe, default_recipe = (
         select_settings(c, "recipe") for c in (config, compose_config([*non_preset_overrides, "runtime=auto"]))

@@ -13,7 +13,7 @@ from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.runtime.atomic_io import append_json_line, describe_write_error
 
-RECORDS = Path("outputs/benchmarks.jsonl")
+BENCHMARKS_FILE = Path("outputs/benchmarks.jsonl")
 IGNORED_SETTINGS = ("runtime.device", "evaluation.batch_size")
 """Machine settings that are ignored when matching records. The record identifies the device in `tuned_for`."""
 
@@ -45,7 +45,7 @@ class CandidateResult:
         return 0.0 if result["allocation_retries"] else result["targets_per_second"]
 
 
-def machine_settings(config: RunConfig) -> dict[str, Any]:
+def get_machine_settings(config: RunConfig) -> dict[str, Any]:
     """Return the speed-related settings that `runtime=tuned` controls, by dotted key."""
     settings = select_settings(config, "machine")
     return {
@@ -100,7 +100,7 @@ def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_c
     """
     if not records.is_file():
         return None
-    run_settings = machine_settings(config) | {"runtime.compile": is_compiled}
+    run_settings = get_machine_settings(config) | {"runtime.compile": is_compiled}
 
     def matches(line: Mapping[str, Any]) -> bool:
         settings = line.get("machine_settings", {}) | line["settings"]

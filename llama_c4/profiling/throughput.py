@@ -26,7 +26,7 @@ from llama_c4.profiling.records import (
     CandidateResult,
     add_record,
     check_output_writable,
-    machine_settings,
+    get_machine_settings,
 )
 from llama_c4.profiling.tuner import format_result
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
@@ -121,7 +121,7 @@ def _sweep_batch_sizes(
         config = replace_micro_batch_size(job.config, size)
         run = MeasuredRun(config, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
         result = measure_runs({"run": run}, protocol)["run"]
-        candidate = CandidateResult({SIZE_KEY: size}, result | {"machine_settings": machine_settings(config)})
+        candidate = CandidateResult({SIZE_KEY: size}, result | {"machine_settings": get_machine_settings(config)})
         candidates.append(candidate)
         print(format_result(candidate), flush=True)
         add_record(records, job.overrides, candidate.settings, candidate.result)

@@ -34,7 +34,7 @@ from llama_c4.run.build import (
     describe_tuning_setup,
 )
 from llama_c4.run.data_checks import open_run_cache
-from llama_c4.run.estimate import build_benchmark_plan, estimate_run_memory
+from llama_c4.run.estimate import build_plan_without_schedule_checks, estimate_run_memory
 from llama_c4.run.memory_fit import resolve_auto
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
@@ -116,7 +116,7 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
         size = fit_to_cpu_budget(config, warmup=size.warmup, updates=size.updates, cores=count_usable_threads())
     updates = size.warmup + protocol.windows * size.updates + (0 if run.profile is None else PROFILED_UPDATES)
     config = _shorten_run(config, updates, batch_tokens=size.batch_tokens)
-    plan = build_benchmark_plan(config)
+    plan = build_plan_without_schedule_checks(config)
     _check_memory(config, runtime, run.max_memory_fraction)
     stream: Stream = (
         build_training_stream(config, open_run_cache(config), plan, runtime)
@@ -141,7 +141,7 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
 def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:
     """Run the training loop for a few updates on random tokens, calling `on_update` after each."""
     config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
-    plan = build_benchmark_plan(config)
+    plan = build_plan_without_schedule_checks(config)
     stream = build_synthetic_stream(config, runtime.device)
     _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, _CallbackLogger(on_update))
 

@@ -35,7 +35,7 @@ from llama_c4.profiling.records import (
     Settings,
     add_record,
     check_output_writable,
-    machine_settings,
+    get_machine_settings,
 )
 from llama_c4.runtime.device_and_precision import resolve_device_type
 from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
@@ -185,7 +185,7 @@ def run_candidate(
         return CandidateResult(settings, {"status": "settings", "reason": error.messages[0]})
     run = MeasuredRun(config, profile=profile, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
     result = measure_runs({"run": run}, protocol)["run"]
-    return CandidateResult(settings, result | {"machine_settings": machine_settings(config)})
+    return CandidateResult(settings, result | {"machine_settings": get_machine_settings(config)})
 
 
 def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
@@ -228,7 +228,9 @@ def confirm_best(
     configs = {name: compose_config(_apply_settings(overrides, candidate.settings)) for name, candidate in pair.items()}
     rerun = measure_runs({name: MeasuredRun(config, use_cpu_budget=True) for name, config in configs.items()}, protocol)
     for name, candidate in pair.items():
-        write(CandidateResult(candidate.settings, rerun[name] | {"machine_settings": machine_settings(configs[name])}))
+        write(
+            CandidateResult(candidate.settings, rerun[name] | {"machine_settings": get_machine_settings(configs[name])})
+        )
     if failed := [f"{name}: {result['status']}" for name, result in rerun.items() if result["status"] != "measured"]:
         logger.info(f"could not compare with the configured settings: {', '.join(failed)}")
         return best

@@ -34,7 +34,7 @@ FILE_DESCRIPTIONS = {
     "along the step (`line_*.json`), each for the full model and per parameter block",
 }
 """Path → description. RUN is a placeholder for the run's folder."""
-ANALYSES = {
+ANALYSIS_DESCRIPTIONS = {
     "extremes/top_1": "largest eigenvalue of the Hessian H (bottom_1: smallest); a layer suffix means that layer only",
     "sharpness/raw": "largest eigenvalue · η / 2, with learning rate η; gradient descent is stable only below 1",
     "sharpness/relative": "largest eigenvalue of the preconditioned Hessian / the optimizer's stability threshold",
@@ -116,7 +116,7 @@ def write_analyses_card(folder: Path) -> None:
         "Each analysis of `../checkpoints/step_XXXXXX` has a JSON file with its results and settings, and an .npz file "
         "of the same name with its arrays. Losses are in nats per target. `…_error` is a sampling error, and "
         "`…_residual` bounds the distance to a true eigenvalue.\n",
-        _format_table(("key", "meaning"), ((f"`{key}`", meaning) for key, meaning in ANALYSES.items())),
+        _format_table(("key", "meaning"), ((f"`{key}`", meaning) for key, meaning in ANALYSIS_DESCRIPTIONS.items())),
     ]
     (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
 

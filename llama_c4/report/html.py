@@ -12,7 +12,7 @@ from llama_c4.metrics import formatting
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.plotting.catalog import select_plots
 from llama_c4.report.plotting.grouping import Line, build_lines, select_plotted_runs
-from llama_c4.report.plotting.palette import DARK, LIGHT
+from llama_c4.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
 from llama_c4.report.plotting.spec import LAYOUTS, Layout, Plot
 from llama_c4.report.run_details import (
     render_legend_key,
@@ -167,7 +167,9 @@ def render_page(
 
 
 def _render_css() -> Markup:
-    light, dark = (" ".join(f"--{name}: {value};" for name, value in colours.items()) for colours in (LIGHT, DARK))
+    light, dark = (
+        " ".join(f"--{name}: {value};" for name, value in colours.items()) for colours in (LIGHT_COLORS, DARK_COLORS)
+    )
     sheet = (resources.files("llama_c4.report") / "report.css").read_text(encoding="utf-8")
     return Markup(f":root {{ {light} }}\n@media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}\n{sheet}")
 
@@ -238,7 +240,9 @@ def _render_corpus(
 
 def _render_figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawings, num_runs: int) -> Markup:
     figures = [
-        _render_figure(plot, lines, drawings) for plot in select_plots(runs) if any(plot.curves(run) for run in runs)
+        _render_figure(plot, lines, drawings)
+        for plot in select_plots(runs)
+        if any(plot.extract_curves(run) for run in runs)
     ]
     content = element("div.plots", figures) if figures else element("p.muted", "No metrics have been logged yet.")
     selection_note = (

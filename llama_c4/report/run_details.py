@@ -237,4 +237,4 @@ def _render_key_values(values: Mapping[str, Any]) -> Markup:
 def _format_value(value: Any) -> str:
     if isinstance(value, (dict, list)):
         return formatting.escape_control_characters(json.dumps(value, ensure_ascii=False))
-    return formatting.MISSING if value is None else formatting.format_setting(value)
+    return formatting.MISSING_VALUE_TEXT if value is None else formatting.format_setting(value)

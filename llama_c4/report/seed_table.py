@@ -9,7 +9,7 @@ from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
 from llama_c4.results.labels import find_differing_keys, format_setting_value
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.studies.ranking import CAPTION, RankingEntry, format_gap_to_best, format_loss_with_ci, rank_recipes
 
 MAX_ROWS = 50
@@ -45,7 +45,7 @@ def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[s
     (name, main_entries), *other_columns = columns.items()
     order = {recipe: index for index, recipe in enumerate(main_entries)}
     keys = find_differing_keys(
-        [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED, DATA_SEED)} for r in recipes]
+        [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for r in recipes]
     )
     headings = [element("th", key) for key in keys]
     headings += [element("th.number", name), element("th", "may be the best"), element("th.number", "Δ loss")]

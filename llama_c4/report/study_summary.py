@@ -22,7 +22,7 @@ from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.run_summary import RunSummary, scan
-from llama_c4.stats.t_tests import TIE
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.method_descriptions import (
     TEST_COLUMNS,
@@ -58,7 +58,7 @@ LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "s
 """JSON key → its label on the card, for the keys whose label is different."""
 TABLE_CAPTION = (
     "Each row compares the best recipe that has this value with the best recipe overall, in nats per token. The 95% "
-    f"confidence intervals (CI) are simultaneous. Equivalent means that the CI is within ±{TIE:g}."
+    f"confidence intervals (CI) are simultaneous. Equivalent means that the CI is within ±{DEFAULT_TIE_MARGIN:g}."
 )
 
 
@@ -145,12 +145,14 @@ def _describe_best(study: Study) -> str:
 
 def _is_equivalent(entry: RankingEntry) -> bool:
     """Check whether the CI of the difference from the best recipe is within the equivalence margin."""
-    return entry.behind_low is not None and max(abs(entry.behind_low), abs(entry.behind_high or 0.0)) <= TIE
+    return (
+        entry.behind_low is not None and max(abs(entry.behind_low), abs(entry.behind_high or 0.0)) <= DEFAULT_TIE_MARGIN
+    )
 
 
 def _is_worse(entry: RankingEntry) -> bool:
     """Check whether a recipe is significantly worse than the best and not equivalent to it."""
-    return entry.may_be_best is False and (entry.behind_high is None or entry.behind_high > TIE)
+    return entry.may_be_best is False and (entry.behind_high is None or entry.behind_high > DEFAULT_TIE_MARGIN)
 
 
 def _suggest_next_steps(study: Study) -> Iterator[str]:

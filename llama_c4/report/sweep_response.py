@@ -199,7 +199,7 @@ def _render_cell(point: SweepPoint | None, best: float, worst: float) -> Markup:
     if point is None or point.loss is None:
         return element(
             "td.cell",
-            formatting.MISSING,
+            formatting.MISSING_VALUE_TEXT,
             attributes={"title": formatting.escape_control_characters(point.reason if point else "not run")},
         )
     intensity = 1.0 if worst == best else (worst - point.loss) / (worst - best)

@@ -9,7 +9,7 @@ from statistics import fmean
 
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN
 
 
@@ -56,7 +56,7 @@ def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
     for run in runs:
         groups.setdefault(run.recipe, []).append(run)
     recipes = list(groups.values())
-    settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED, DATA_SEED)} for group in recipes]
+    settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for group in recipes]
     names = disambiguate(
         build_run_labels(settings), lambda indices: shorten_names([recipes[index][0].name for index in indices])
     )

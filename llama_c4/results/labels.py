@@ -14,7 +14,7 @@ from typing import Any
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
 from llama_c4.metrics import formatting
-from llama_c4.results.run_summary import DATA_SEED, SEED
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY
 
 Settings = Mapping[str, Any]
 
@@ -53,7 +53,7 @@ def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
 
 def format_setting_value(settings: Settings, key: str) -> str:
     value = _get_value(settings, key)
-    return formatting.MISSING if value is ... else formatting.format_setting(value)
+    return formatting.MISSING_VALUE_TEXT if value is ... else formatting.format_setting(value)
 
 
 def _get_value(settings: Settings, key: str) -> Any:
@@ -93,14 +93,14 @@ def _count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
 
 def label_sort_key(key: str) -> tuple[bool, bool, bool]:
     """Order keys: recipe settings (`*.name` first), then the seed, then all others."""
-    return not is_recipe_key(key), key != SEED, not key.endswith(".name")
+    return not is_recipe_key(key), key != SEED_KEY, not key.endswith(".name")
 
 
 @cache
 def is_recipe_key(key: str) -> bool:
     """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them."""
     leaf = leaves().get(to_schema_key(key))
-    return key not in (SEED, DATA_SEED) and (leaf is None or leaf[0].kind == "recipe")
+    return key not in (SEED_KEY, DATA_SEED) and (leaf is None or leaf[0].kind == "recipe")
 
 
 def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:

@@ -34,7 +34,7 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 
 logger = get_logger(__name__)
 
-SEED = "runtime.seed"
+SEED_KEY = "runtime.seed"
 DATA_SEED = "runtime.data_seed"
 LIVE_STATES = ("starting", "training", "evaluating")
 _EVALUATION_DATA_KEYS = (
@@ -192,7 +192,7 @@ class RunSummary:
 
     @property
     def seed(self) -> int | list[int] | None:
-        return self.settings.get(SEED)
+        return self.settings.get(SEED_KEY)
 
     @property
     def draw(self) -> Hashable:
@@ -253,7 +253,7 @@ class RunSummary:
 @cache
 def _defines_recipe(key: str, is_full_batch: bool) -> bool:
     """Check whether a setting distinguishes recipes. Unknown settings are assumed to distinguish them."""
-    if key in (SEED, DATA_SEED) or key.startswith(("run.", "logging.")):
+    if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
     leaf = leaves().get(to_schema_key(key))
     is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS

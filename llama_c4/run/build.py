@@ -45,7 +45,7 @@ from llama_c4.model.speedrun import build_speedrun
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.lr_schedule import WorkerLrs, build_lr_function, build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
-from llama_c4.run.estimate import describe_tuned_recipe, is_batch_whole_set, resolve_loss_backend
+from llama_c4.run.estimate import describe_workload, is_batch_whole_set, resolve_loss_backend
 from llama_c4.run.memory_fit import fit_to_memory
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
@@ -339,7 +339,7 @@ def describe_tuning_setup(config: RunConfig, runtime: Runtime) -> str:
     device = (
         f"{machine['usable_cores']} cores of {machine['cpu']}" if machine["gpu"] is None else machine["gpu"]["name"]
     )
-    return ", ".join((device, f"torch {torch.__version__}", describe_tuned_recipe(config), runtime.precision))
+    return ", ".join((device, f"torch {torch.__version__}", describe_workload(config), runtime.precision))
 
 
 def check_tuning(config: RunConfig, runtime: Runtime) -> None:

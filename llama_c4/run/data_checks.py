@@ -21,7 +21,7 @@ from llama_c4.config.fields import leaves
 from llama_c4.config.identity import list_recipe_differences, run_folder
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.workers import num_data_shards
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import (
@@ -260,4 +260,4 @@ def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> 
 def _build_budget_resets(overrides: Sequence[str]) -> list[str]:
     """Return the overrides that unset any budget given by a key other than `training.total_tokens`."""
     keys = {arg.lstrip("+").partition("=")[0] for arg in overrides}
-    return [f"{key}=null" for key in ALTERNATIVES["the budget"] if key in keys and key != TOTAL_TOKENS_KEY]
+    return [f"{key}=null" for key in EXCLUSIVE_KEYS["the budget"] if key in keys and key != TOTAL_TOKENS_KEY]

@@ -41,13 +41,13 @@ def build_run_plan(config: RunConfig) -> TrainingPlan:
         ConfigError: The budget, epochs and batch size are inconsistent, or a setting refers to an update or epoch that
             the run never reaches.
     """
-    plan = build_benchmark_plan(config)
+    plan = build_plan_without_schedule_checks(config)
     check_scheduled_steps(config.optim, num_updates=plan.num_updates)
     select_checkpoint_epochs(config.training, num_epochs=plan.num_epochs)
     return plan
 
 
-def build_benchmark_plan(config: RunConfig) -> TrainingPlan:
+def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
     """Build the training plan without checking that the run reaches its scheduled steps and checkpoint epochs.
 
     A short benchmark does not need to reach them.
@@ -80,7 +80,7 @@ def check_job(config: RunConfig) -> None:
     """
     build_run_plan(config)
     check_optimizer(config.optim)
-    tuned, recipe = config.runtime.tuned_for, describe_tuned_recipe(config)
+    tuned, recipe = config.runtime.tuned_for, describe_workload(config)
     if tuned is not None and f", {recipe}, " not in tuned:
         raise ConfigError(
             f"runtime=tuned was tuned for {tuned}, but this run uses {recipe}. Put it in a separate sweep with its "
@@ -102,7 +102,7 @@ def check_optimizer(optim: OptimConfig) -> None:
             load_custom_optimizer(optim)
 
 
-def describe_tuned_recipe(config: RunConfig) -> str:
+def describe_workload(config: RunConfig) -> str:
     """Describe the model shape and batch size, for comparison with `runtime.tuned_for`.
 
     The text is stored in `runtime.tuned_for` and compared later, so its format must not change.

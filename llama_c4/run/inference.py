@@ -17,20 +17,20 @@ from llama_c4.config.compose import load_config, parse_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.workers import check_single_model
+from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.evaluation.text import compute_text_loss, generate_text
 from llama_c4.log import get_logger
 from llama_c4.metrics.readers import read_lines
-from llama_c4.metrics.records import FIELDS
+from llama_c4.metrics.records import FIELDS_BY_KIND
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
-from llama_c4.runtime.process_state import library_call
+from llama_c4.runtime.process_state import restore_process_state
 
 logger = get_logger(__name__)
 
@@ -160,13 +160,13 @@ class LoadedRun:
         rows = [dict(record) for record in read_lines(folder / "metrics.jsonl", errors)]
         for error in errors:
             logger.warning(f"{error}; skipped")
-        kinds = {*FIELDS, *(row["kind"] for row in rows)}
+        kinds = {*FIELDS_BY_KIND, *(row["kind"] for row in rows)}
         if kind not in kinds:
             raise ConfigError(f"unknown record kind {kind!r}; choose from {', '.join(sorted(kinds))}")
         return [row for row in rows if row["kind"] == kind]
 
 
-@library_call()
+@restore_process_state()
 def load(
     path: str | Path,
     worker: int | None = None,
@@ -195,7 +195,7 @@ def load_with_overrides(path: Path, worker: int | None, overrides: Sequence[str]
     """Load a model like `load`, with overrides of `runtime` and `data.cache_dir`."""
     run = open_run(path, overrides, local_overrides=[*PORTABLE_OVERRIDES, *overrides])
     if run.state is not None:
-        check_single_model(run.config.topology, worker, source=run.path)
+        check_model_selection(run.config.topology, worker, source=run.path)
     run.take(worker)
     return run
 

@@ -21,7 +21,7 @@ from llama_c4.data.loading.loader import BlockStream
 from llama_c4.evaluation.probe import run_final_validation
 from llama_c4.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.metrics.records import to_strict
-from llama_c4.metrics.sinks import FINAL, Display
+from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE, Display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.language_model import LanguageModel
@@ -265,7 +265,10 @@ class Run:
         sums = None
         if self.config.evaluation.full_at_end:
             try:
-                with treat_compiler_error_as_stop(lambda: self.stop.requested), self.logger.phase(FINAL):
+                with (
+                    treat_compiler_error_as_stop(lambda: self.stop.requested),
+                    self.logger.phase(FINAL_EVALUATION_PHASE),
+                ):
                     models = select_validated_models(self.config.topology, self.config.evaluation)
                     record, sums = run_final_validation(
                         self.validator, self.engine, self.plan, self.progress, models=models
@@ -300,7 +303,7 @@ class Run:
         elapsed = self.logger.elapsed_seconds
         shares = {f"share/{name}": value / elapsed for name, value in seconds.items()}
         durations = {f"seconds/{name}": value for name, value in seconds.items()}
-        record = {"kind": "dynamics_time", "update": self.progress.update, "rows": self.recorder.rows}
+        record = {"kind": "dynamics_time", "update": self.progress.update, "rows": self.recorder.num_rows_written}
         self.logger.log_record(record | shares | durations)
 
     def handle_stop(self) -> int:

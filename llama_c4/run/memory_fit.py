@@ -24,7 +24,11 @@ Settings = dict[str, Any]
 
 USABLE_MEMORY_FRACTION = 0.8
 """Fraction of the memory to plan for; the rest covers estimation error, fragmentation and the CUDA context."""
-MICRO_BATCH, BATCH_WORKERS, RECOMPUTE_KEY = "training.micro_batch_size", "runtime.batch_workers", "runtime.recompute"
+MICRO_BATCH_KEY, BATCH_WORKERS_KEY, RECOMPUTE_KEY = (
+    "training.micro_batch_size",
+    "runtime.batch_workers",
+    "runtime.recompute",
+)
 EVALUATION_BATCH = "evaluation.batch_size"
 
 
@@ -55,7 +59,10 @@ def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
     if runtime.device.type != "cuda" or (available := read_total_memory(runtime.device)) is None:
         return {}
     config, budget = resolve_auto(config, runtime), USABLE_MEMORY_FRACTION * available
-    is_adjustable = {MICRO_BATCH: config.runtime.fit_micro_batch, BATCH_WORKERS: config.runtime.batch_workers == "auto"}
+    is_adjustable = {
+        MICRO_BATCH_KEY: config.runtime.fit_micro_batch,
+        BATCH_WORKERS_KEY: config.runtime.batch_workers == "auto",
+    }
     candidates = [settings for settings in _list_alternatives(config, runtime) if all(map(is_adjustable.get, settings))]
     if config.runtime.tuned_for is not None:  # tuned settings were already measured on this GPU
         candidates = [{}]
@@ -94,7 +101,7 @@ def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runti
             f"more than {gpu_memory}; lower it"
         )
     return config, replace(
-        runtime, batch_workers=settings.get(BATCH_WORKERS, runtime.batch_workers), notes=tuple(notes)
+        runtime, batch_workers=settings.get(BATCH_WORKERS_KEY, runtime.batch_workers), notes=tuple(notes)
     )
 
 
@@ -110,7 +117,7 @@ def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> 
     required_bytes = estimate_run_memory(config, runtime.device.type)
     if available is not None and required_bytes > share * available:
         raise ConfigError(
-            f"{MICRO_BATCH}={config.training.micro_batch_size} needs about {required_bytes / 2**30:.1f} GiB on "
+            f"{MICRO_BATCH_KEY}={config.training.micro_batch_size} needs about {required_bytes / 2**30:.1f} GiB on "
             f"{runtime.device.type}, which has {available / 2**30:.1f} GiB; "
             f"{_suggest_fix(config, runtime, USABLE_MEMORY_FRACTION * available)}"
         )
@@ -121,11 +128,11 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
         return estimate_run_memory(apply_settings(config, settings), runtime.device.type) <= budget
 
     if settings := next(filter(fits, _list_alternatives(config, runtime)), None):
-        has_preset = runtime.device.type == "cpu" and settings.get(MICRO_BATCH, 0) >= 4
+        has_preset = runtime.device.type == "cpu" and settings.get(MICRO_BATCH_KEY, 0) >= 4
         return f"set {_format(settings)}" + (" (runtime=cpu sets 4, the fastest on most CPUs)" if has_preset else "")
     if settings := next(filter(fits, _list_smaller_micro_batches(config)), None):
         if (workers := num_data_shards(config.topology)) > 1:
-            settings["training.batch_tokens"] = workers * settings[MICRO_BATCH] * config.model.context_length
+            settings["training.batch_tokens"] = workers * settings[MICRO_BATCH_KEY] * config.model.context_length
         return f"set {_format(settings)}, which changes the recipe"
     if config.evaluation.context_length and fits({"evaluation.context_length": None}):
         return f"lower evaluation.context_length={config.evaluation.context_length}"
@@ -134,7 +141,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
 
 def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:
     """Yield settings that save memory without changing the recipe, best first. The first is empty (no change)."""
-    sequential = {BATCH_WORKERS: False} if runtime.batch_workers and num_workers(config.topology) else {}
+    sequential = {BATCH_WORKERS_KEY: False} if runtime.batch_workers and num_workers(config.topology) else {}
     has_fixed_size = isinstance(config.trainer, FullBatchConfig) or num_data_shards(config.topology) > 1
     for recompute in ({}, {RECOMPUTE_KEY: True}):
         for size in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
@@ -144,7 +151,9 @@ def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings
 
 def _list_smaller_micro_batches(config: RunConfig) -> list[Settings]:
     """List the powers of two below the micro-batch size, largest first."""
-    return [{MICRO_BATCH: 2**power} for power in reversed(range((config.training.micro_batch_size - 1).bit_length()))]
+    return [
+        {MICRO_BATCH_KEY: 2**power} for power in reversed(range((config.training.micro_batch_size - 1).bit_length()))
+    ]
 
 
 def _format(settings: Settings) -> str:

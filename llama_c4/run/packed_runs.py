@@ -353,9 +353,9 @@ class _Pack:
 
     # --- probe --------------------------------------------------------------------------------------------------------
 
-    def due(self, update: Update) -> bool:
+    def should_measure(self, update: Update) -> bool:
         """Check whether any probe is due. All lanes have the same probe schedule."""
-        return any(probe.due(update) for member in self._active for probe in member.probes)
+        return any(probe.should_measure(update) for member in self._active for probe in member.probes)
 
     def measure(self, engine: object, progress: Progress) -> dict[str, Any]:
         """Run the probes of each lane not yet measured at this update. A failure ends only that lane."""

@@ -27,7 +27,7 @@ from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import spread_set
 from llama_c4.dynamics.recording.files import DynamicsFiles, has_dynamics_files
-from llama_c4.dynamics.recording.partial_result import SearchState
+from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.evaluation.forward_consistency import ForwardPasses
 from llama_c4.evaluation.probe import (
@@ -192,7 +192,7 @@ def build_dynamics_recorder(
         files.write_probe_set(sequences)
         return sequences
 
-    def compute_fixed_set_losses(model: LanguageModel, state: SearchState) -> np.ndarray:
+    def compute_fixed_set_losses(model: LanguageModel, state: ResumeState) -> np.ndarray:
         full_stream = stream.stream if isinstance(stream, RankStream) else stream
         assert isinstance(full_stream, FixedSetStream)  # guaranteed by config validation
         return token_losses(
@@ -207,7 +207,7 @@ def build_dynamics_recorder(
     @contextmanager
     def pause_training_timer() -> Iterator[None]:
         runtime.synchronize()
-        with clock.paused():
+        with clock.exclude_time():
             yield
             runtime.synchronize()
 

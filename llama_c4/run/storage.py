@@ -79,7 +79,7 @@ def build_logger(
         config,
         folder,
         standalone=standalone,
-        written=lambda: metrics_file.rows + (0 if recorder is None else recorder.rows),
+        written=lambda: metrics_file.rows + (0 if recorder is None else recorder.num_rows_written),
         log=show_message,
     )
     return RunLogger(

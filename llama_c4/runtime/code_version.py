@@ -13,14 +13,14 @@ from typing import Any
 
 from llama_c4.config.conf_files import conf_dir
 
-PACKAGE = Path(__file__).resolve().parents[1]
+PACKAGE_DIR = Path(__file__).resolve().parents[1]
 
 
 def compute_source_sha256() -> str:
     """Hash the paths and contents of the Python modules and of conf/. A checkout and its wheel have the same hash."""
     files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_dir().rglob("*.yaml")}
-    for path in PACKAGE.rglob("*.py"):
-        relative = path.relative_to(PACKAGE)
+    for path in PACKAGE_DIR.rglob("*.py"):
+        relative = path.relative_to(PACKAGE_DIR)
         # conf and sweeps are modules in a checkout but folders in a wheel; skip them so that both hashes are equal.
         if relative.parts[0].removesuffix(".py") not in ("conf", "sweeps"):
             files[f"llama_c4/{relative.as_posix()}"] = path
@@ -50,7 +50,7 @@ def _read_installed_commit(folder: Path) -> dict[str, Any] | None:
         # Other kinds of installation have no vcs_info, and corrupt metadata must not fail a run.
         with suppress(OSError, ValueError, KeyError, TypeError):
             commit = json.loads(distribution.read_text("direct_url.json") or "{}")["vcs_info"]["commit_id"]
-            files = [file for file in distribution.files or () if file.parts[0] == PACKAGE.name]
+            files = [file for file in distribution.files or () if file.parts[0] == PACKAGE_DIR.name]
             return {"commit": commit, "dirty": any(map(_is_modified, files)) if files else None}
     return None
 

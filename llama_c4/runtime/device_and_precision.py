@@ -107,7 +107,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Ru
     """Resolve every `auto` setting and configure the heap, MKL kernels, threads, determinism and compile cache.
 
     Call this once per run, before allocating tensors. It changes process-wide state; a later call for another run sets
-    the threads and determinism again. An enclosing `library_call` restores the state.
+    the threads and determinism again. An enclosing `restore_process_state` restores the state.
 
     Args:
         ranks: The data-parallel group. Ranks on the same machine split its cores and use one GPU each.

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from llama_c4.runtime.code_version import PACKAGE, compute_source_sha256, read_git_state
+from llama_c4.runtime.code_version import PACKAGE_DIR, compute_source_sha256, read_git_state
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads, read_slurm_ids
 from llama_c4.runtime.hardware.nvidia_driver import read_driver_version
 
@@ -49,7 +49,7 @@ def _describe_software() -> dict[str, Any]:
     """Describe the software. Cached, because editing the files does not change the code that is already imported."""
     return {
         "versions": _read_versions(),
-        "git": read_git_state(PACKAGE.parent),
+        "git": read_git_state(PACKAGE_DIR.parent),
         "source_sha256": compute_source_sha256(),
     }
 

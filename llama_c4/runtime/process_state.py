@@ -1,7 +1,8 @@
 """Keep calls of the Python API from changing the caller's process.
 
 Commands and jobs own their process, so they leave process-wide settings in place. A Python API call runs inside
-`library_call`, which restores reversible settings on exit. Within it, `auto` never selects an irreversible setting.
+`restore_process_state`,  which restores reversible settings on exit.
+Within it, `auto` never selects an irreversible setting.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from llama_c4.runtime.stop_signals import SIGNALS
+from llama_c4.runtime.stop_signals import STOP_SIGNALS
 
 RESTORED_ENV_VARS = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 """Environment variables that a run sets, directly or through torch."""
@@ -25,7 +26,7 @@ _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
 
 
 @contextmanager
-def library_call() -> Iterator[None]:
+def restore_process_state() -> Iterator[None]:
     """On exit, restore `random`, signal handlers, `RESTORED_ENV_VARS` and `sys.path`; see also `undo_after_call`."""
     with ExitStack() as stack:
         stack.callback(_cleanup.reset, _cleanup.set(stack))
@@ -35,7 +36,7 @@ def library_call() -> Iterator[None]:
         if "" not in sys.path:
             stack.callback(remove_if_present, sys.path, "")  # added by `config.class_path`
         if threading.current_thread() is threading.main_thread():
-            for number in SIGNALS:
+            for number in STOP_SIGNALS:
                 if (handler := signal.getsignal(number)) is not None:  # None: installed by C code
                     stack.callback(signal.signal, number, handler)
         yield
@@ -47,7 +48,7 @@ def is_library_call() -> bool:
 
 
 def undo_after_call(undo: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-    """Call `undo` when the enclosing `library_call` ends; do nothing in a command or job."""
+    """Call `undo` when the enclosing `restore_process_state` ends; do nothing in a command or job."""
     if (stack := _cleanup.get()) is not None:
         stack.callback(undo, *args, **kwargs)
 

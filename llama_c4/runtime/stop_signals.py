@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Protocol
 
-SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGUSR2") if hasattr(signal, name))
+STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGUSR2") if hasattr(signal, name))
 EXIT_STOPPED = 75
 """EX_TEMPFAIL: the run stopped at a checkpoint, and the same command resumes it."""
 EXIT_INTERRUPTED = 130
@@ -58,7 +58,7 @@ class StopRequest:
 
     def __enter__(self) -> StopRequest:
         if threading.current_thread() is threading.main_thread():
-            self._previous_handlers = {number: signal.signal(number, self._handle) for number in SIGNALS}
+            self._previous_handlers = {number: signal.signal(number, self._handle) for number in STOP_SIGNALS}
         for previous in self._previous_handlers.values():
             outer = getattr(previous, "__self__", None)
             if isinstance(outer, StopRequest) and self._signal is None:
@@ -110,7 +110,7 @@ def exit_on_stop_signal() -> Iterator[None]:
     Use this for work that cannot poll a stop flag. If an enclosing `StopRequest` is already set, exit immediately.
     Repeated signals are ignored.
     """
-    signal_numbers = [number for number in SIGNALS if number != signal.SIGINT]
+    signal_numbers = [number for number in STOP_SIGNALS if number != signal.SIGINT]
 
     def handle_signal(number: int, frame: FrameType | None) -> None:
         for stop_signal in signal_numbers:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 
-VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+TORCHRUN_ENV_VARS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 """The variables that torchrun sets for each process."""
 ERROR_DELAY_SECONDS = 30.0
 """Time that other ranks give rank 0 to reach and report the same error."""
@@ -28,14 +28,14 @@ class RankInfo(NamedTuple):
 
 def read_rank_info() -> RankInfo:
     """Read this process's rank from the environment. Raises ConfigError if the variables are invalid."""
-    if not all(name in os.environ for name in VARIABLES):
+    if not all(name in os.environ for name in TORCHRUN_ENV_VARS):
         return RankInfo()
-    values = [os.environ[name] for name in VARIABLES[:4]]
+    values = [os.environ[name] for name in TORCHRUN_ENV_VARS[:4]]
     if all(number.isdecimal() for number in values):
         info = RankInfo(*map(int, values))
         if info.rank < info.size and info.local_rank < info.local_size:
             return info
-    assignments = " ".join(f"{name}={value}" for name, value in zip(VARIABLES, values, strict=False))
+    assignments = " ".join(f"{name}={value}" for name, value in zip(TORCHRUN_ENV_VARS, values, strict=False))
     raise ConfigError(
         f"{assignments} in the environment: expected integers with RANK < WORLD_SIZE and "
         "LOCAL_RANK < LOCAL_WORLD_SIZE. Unset them, or let torchrun set them."
@@ -58,7 +58,7 @@ def build_rank_environments(size: int) -> list[dict[str, str]]:
         sock.bind(("127.0.0.1", 0))
         port = sock.getsockname()[1]
     values = ((str(rank), str(size), str(rank), str(size), "127.0.0.1", str(port)) for rank in range(size))
-    return [dict(zip(VARIABLES, rank_values, strict=True)) for rank_values in values]
+    return [dict(zip(TORCHRUN_ENV_VARS, rank_values, strict=True)) for rank_values in values]
 
 
 @contextmanager

@@ -23,7 +23,7 @@ import numpy as np
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.multiple_comparisons import select_best_subset
 from llama_c4.stats.seed_variance import Noise, select_finished_recipes
-from llama_c4.stats.t_tests import TIE
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 
 FIT_WINDOW = 0.03
 """Only values whose loss is within this many nats per token of the lowest loss are fitted."""
@@ -170,7 +170,7 @@ class OptimumFit:
 
 
 def fit_optimum(
-    losses_by_value: LossesByValue, noise: Noise | None, *, tie: float = TIE, scale: Scale = LOG_SCALE
+    losses_by_value: LossesByValue, noise: Noise | None, *, tie: float = DEFAULT_TIE_MARGIN, scale: Scale = LOG_SCALE
 ) -> OptimumFit | None:
     """Estimate the optimum of a hyperparameter.
 

@@ -23,7 +23,7 @@ import numpy as np
 
 from llama_c4.stats.seed_variance import Losses, Noise, estimate_pooled_noise
 
-RISK = 0.05
+DEFAULT_RISK = 0.05
 """Default probability of eliminating a true best recipe."""
 
 

@@ -15,7 +15,7 @@ from typing import Any, Literal
 from llama_c4.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
 from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, Noise, Variance, moderate, sample_variance
 
-TIE = 0.005
+DEFAULT_TIE_MARGIN = 0.005
 """Default equivalence margin (`--tie`), in nats per token: smaller loss differences are considered negligible."""
 MIN_PARTIAL_PAIRS = 3
 """Minimum number of shared seeds for a paired test that leaves out unmatched runs."""
@@ -66,7 +66,7 @@ class Difference:
         """The two-sided p-value."""
         return t_tail(self.t, self.freedom)
 
-    def verdict(self, tie: float = TIE) -> Verdict:
+    def verdict(self, tie: float = DEFAULT_TIE_MARGIN) -> Verdict:
         """Return `shown` if the 95% CI excludes 0, `equal` if the 90% CI is within ±tie (TOST), else `undecided`."""
         if abs(self.mean) > self.half_width():
             return "shown"

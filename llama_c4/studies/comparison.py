@@ -11,7 +11,7 @@ from typing import Any
 from llama_c4.stats.evaluation_variance import add_evaluation_noise
 from llama_c4.stats.multiple_comparisons import Contrast, order_by_mean
 from llama_c4.stats.seed_variance import Losses, Noise, estimate_moderated_noise, sample_variance
-from llama_c4.stats.t_tests import TIE, Verdict, compare_means, pairing_gain
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Verdict, compare_means, pairing_gain
 from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
 from llama_c4.studies.method_descriptions import describe_methods
 from llama_c4.studies.ranking import Ranking, check_pairs, rank_recipes
@@ -69,7 +69,7 @@ class Comparison:
 
 
 def compare(
-    study: LossTable, *, tie: float = TIE, noise: float | None = None, paired: bool | None = None
+    study: LossTable, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None, paired: bool | None = None
 ) -> Comparison:
     """Test the differences between the recipes of a study.
 

@@ -22,11 +22,11 @@ from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
 from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
 from llama_c4.results.labels import build_run_labels, find_differing_keys
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
 from llama_c4.stats.optimum_transfer import Transfer, fit_transfer
 from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise, pool_reported_sds, select_finished_recipes
-from llama_c4.stats.t_tests import TIE, Difference, compare_means
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.study import LossTable
 
@@ -126,7 +126,9 @@ class _Series:
     summaries: list[tuple[float, float, int]] = dataclasses.field(default_factory=list)  # (mean, sd, seeds)
 
 
-def estimate_optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
+def estimate_optima(
+    runs: Sequence[RunSummary], key: str, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None
+) -> Optima:
     """Estimate the optima of a hyperparameter from the runs that have a final loss.
 
     Args:
@@ -167,7 +169,7 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
     """Fit the scaling of the optimum with model size; None unless the responses differ only in model size."""
     runs = [optimum.runs[0] for optimum in responses if optimum.runs]
     varying_keys = [
-        name for name in find_differing_keys([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)
+        name for name in find_differing_keys([run.settings for run in runs]) if name not in (key, SEED_KEY, DATA_SEED)
     ]
     if any(optimum.scale is not LOG_SCALE for optimum in responses) or not all(
         name.startswith("model.") for name in varying_keys
@@ -184,7 +186,9 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
     return fit_transfer(minima) if len(minima) == len(responses) else None
 
 
-def estimate_optima_from_table(study: LossTable, key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
+def estimate_optima_from_table(
+    study: LossTable, key: str, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None
+) -> Optima:
     """Estimate the optima from a table whose recipe names contain their settings, such as `lr=0.004 beta2=0.99`.
 
     Raises:
@@ -254,7 +258,7 @@ def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeR
     varying = [
         name
         for name in find_differing_keys(settings)
-        if name != SEED and all(_is_number(s.get(name)) for s in settings)
+        if name != SEED_KEY and all(_is_number(s.get(name)) for s in settings)
     ]
     hint = f"Choose a numeric setting that varies: {', '.join(varying[:5])}" if varying else "Run more values first"
     return f"--over {key}: no two finished runs differ only in this numeric setting. {hint}."
@@ -329,8 +333,8 @@ def suggest_next_sweep(optimum: Optimum) -> str:
         overrides = to_overrides(config)
     except ConfigError:
         return ""
-    fixed = [item for item in overrides if item.partition("=")[0] not in (optimum.key, SEED)]
-    swept = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED, seeds))]
+    fixed = [item for item in overrides if item.partition("=")[0] not in (optimum.key, SEED_KEY)]
+    swept = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED_KEY, seeds))]
     is_in_output_dir = Path(config.run.output_dir).resolve() == run.path.parent
     output_override = format_override(
         "run.output_dir", config.run.output_dir if is_in_output_dir else str(run.path.parent)

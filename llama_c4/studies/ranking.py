@@ -11,7 +11,7 @@ from typing import Any
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
-from llama_c4.results.run_summary import SEED
+from llama_c4.results.run_summary import SEED_KEY
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.multiple_comparisons import Contrast, compute_selection_bias, contrast_with_best, order_by_mean
 from llama_c4.stats.seed_variance import (
@@ -21,7 +21,13 @@ from llama_c4.stats.seed_variance import (
     estimate_moderated_noise,
     select_finished_recipes,
 )
-from llama_c4.stats.t_tests import TIE, Difference, compare_means, drop_identical_runs, max_sd_for_significance
+from llama_c4.stats.t_tests import (
+    DEFAULT_TIE_MARGIN,
+    Difference,
+    compare_means,
+    drop_identical_runs,
+    max_sd_for_significance,
+)
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, format_interval
 from llama_c4.studies.table_formats import format_p
@@ -191,14 +197,14 @@ def check_pairs(losses: Losses, a: str, b: str) -> None:
 def format_loss_with_ci(entry: RankingEntry | None, *, digits: int = 4) -> str:
     """Format the mean loss and its CI half-width: `3.5644 ± 0.0041`."""
     if entry is None:
-        return formatting.MISSING
+        return formatting.MISSING_VALUE_TEXT
     return f"{entry.loss:.{digits}f}" + ("" if entry.reach is None else f" ± {entry.reach:.4f}")
 
 
 def format_gap_to_best(entry: RankingEntry | None) -> str:
     """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
     if entry is None or not entry.behind:
-        return formatting.MISSING
+        return formatting.MISSING_VALUE_TEXT
     if entry.behind_low is None or entry.behind_high is None or entry.p is None:
         return f"{entry.behind:+.4f}"
     return f"{entry.behind:+.4f} {format_interval((entry.behind_low, entry.behind_high))}, {format_p(entry.p)}"
@@ -220,7 +226,7 @@ def summarize_ranking(ranking: Ranking) -> list[str]:
         largest_sd = max_sd_for_significance(second.behind, best.seeds, second.seeds)
         return [
             "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
-            f"with {SEED}={_suggest_new_seeds(ranking.losses)}.",
+            f"with {SEED_KEY}={_suggest_new_seeds(ranking.losses)}.",
             f"{best.recipe} is {second.behind:.4f} lower than the next, which would be significant if the sd across "
             f"seeds were known to be less than {largest_sd:.4f}.",
         ]
@@ -241,9 +247,11 @@ def advise_on_contender(ranking: Ranking) -> str:
     contrast = ranking.contrasts.get(contender)
     if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, contender}:
         return "inspect the runs with outlying or identical losses before adding seeds"
-    if max(map(abs, contrast.interval)) <= TIE:
-        return f"choose either: they are equivalent within {TIE:g}"
-    return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[contender])), TIE)
+    if max(map(abs, contrast.interval)) <= DEFAULT_TIE_MARGIN:
+        return f"choose either: they are equivalent within {DEFAULT_TIE_MARGIN:g}"
+    return advise_seeds(
+        contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[contender])), DEFAULT_TIE_MARGIN
+    )
 
 
 def format_seed_variance(noise: Noise, source: str = "") -> str:

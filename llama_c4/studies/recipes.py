@@ -12,7 +12,7 @@ from llama_c4.metrics.records import Record
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
 from llama_c4.results.labels import find_differing_keys
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.ranking import RankingEntry, rank_recipes
 
 
@@ -52,7 +52,7 @@ def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
 def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
     """Build the rows that `recipes` returns from run summaries."""
     corpora = group_by_corpus(runs)
-    keys = [key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED, DATA_SEED)]
+    keys = [key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED_KEY, DATA_SEED)]
     return [row for corpus, corpus_runs in corpora.items() for row in _build_corpus_rows(corpus_runs, corpus, keys)]
 
 

@@ -22,7 +22,7 @@ from llama_c4.metrics import formatting
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.labels import build_run_labels, strip_recipe_hash
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 
 COLUMN_GAP = 2
 """Number of spaces between columns."""
@@ -101,7 +101,7 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
         groups.setdefault(strip_recipe_hash(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
     differences: dict[Path, str] = {}
     for group in groups.values():
-        keys_in_name = (SEED, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in group) else ()
+        keys_in_name = (SEED_KEY, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in group) else ()
         run_labels = build_run_labels(
             [{key: value for key, value in run.settings.items() if key not in keys_in_name} for run in group]
         )
@@ -181,7 +181,7 @@ def fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column]
     widths = {column.heading: _measure_width(column, runs) for column in columns}
     drop_priorities = {
         column.heading: math.inf
-        if {_format_display_cell(column, run) for run in runs} == {formatting.MISSING}
+        if {_format_display_cell(column, run) for run in runs} == {formatting.MISSING_VALUE_TEXT}
         else column.drop_priority
         for column in columns
     }

@@ -24,7 +24,7 @@ from llama_c4.results.labels import (
 )
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.seed_variance import Losses, Noise
-from llama_c4.stats.t_tests import TIE
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.ranking import Ranking, RankingEntry, rank_recipes
 from llama_c4.studies.study import LossTable
@@ -61,10 +61,13 @@ class SettingEffect:
 
     @property
     def verdict(self) -> Verdict:
-        """The test result: `worse`, `equal` (CI within ±`TIE`), `undecided` (inconclusive) or `observed` (no test)."""
+        """The test result: `worse`, `equal`, `undecided` (inconclusive) or `observed` (no test).
+
+        `equal` means that the CI is within ±`DEFAULT_TIE_MARGIN`.
+        """
         if self.interval is None:
             return "worse" if self.is_far else "observed"
-        if max(map(abs, self.interval)) <= TIE:
+        if max(map(abs, self.interval)) <= DEFAULT_TIE_MARGIN:
             return "equal"
         return "worse" if self.interval[0] > 0 else "undecided"
 

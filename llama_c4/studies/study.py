@@ -198,7 +198,7 @@ def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: lis
         pairing = ""  # for runs of another program, we do not know what the seed controls
     return LossTable(
         losses,
-        source="full validation split" if scope == "full" else "validation subset",
+        source="whole validation split" if scope == "full" else "validation subset",  # also a value in the JSON output
         pairing=pairing,
         evaluation_noise=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
         unpaired_reason=_explain_unpaired(runs, fingerprints),

@@ -129,7 +129,7 @@ class GraphRunner:
         self.reset()
 
     @contextmanager
-    def side_stream(self) -> Iterator[None]:
+    def use_side_stream(self) -> Iterator[None]:
         """Run the enclosed code on a side stream that is synchronized with the current stream on entry and exit.
 
         torch requires warm-up runs to use a side stream. Autograd nodes that survive the warm-up remember their stream
@@ -190,7 +190,7 @@ class GraphedEngine(AccumulatingEngine):
         """Run the queued micro-steps eagerly."""
         if not self._pending:
             return
-        with self.graph_runner.side_stream():
+        with self.graph_runner.use_side_stream():
             while self._pending:
                 super().accumulate(*self._pending[0])
                 del self._pending[0]  # dequeue last, because a stop signal may interrupt the micro-step
@@ -284,7 +284,7 @@ class GraphedFullBatchEngine(FullBatchEngine):
             [batch], lambda batches: compute_eagerly(*batches)
         )
         if results is None:
-            with self.graph_runner.side_stream():
+            with self.graph_runner.use_side_stream():
                 return compute_eagerly(batch)
         return results
 

@@ -71,7 +71,7 @@ class Probe(Protocol):
     It must leave weights, gradients, train/eval mode and RNG state bitwise unchanged.
     """
 
-    def due(self, update: Update) -> bool:
+    def should_measure(self, update: Update) -> bool:
         """Return whether to measure after this update."""
 
     def measure(self, engine: Engine, progress: Progress) -> Record | None:
@@ -85,13 +85,13 @@ class UpdateObserver(Protocol):
     `named_parameters`. An observer that keeps state between updates must be registered as a checkpoint component.
     """
 
-    def wants(self, update: Update) -> bool:
+    def should_observe(self, update: Update) -> bool:
         """Return whether to call the hooks during this update. Other updates have no overhead.
 
         May be called at any time, and must give the same answer after resuming mid-update.
         """
 
-    def micro_batch(
+    def after_micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         """Observe one micro-batch. Called only by engines that compute its gradient separately (trainer=full_batch).
@@ -122,7 +122,7 @@ class Recorder(UpdateObserver, Probe, Protocol):
     On resume, `load_state_dict` is called before `begin`, unless the checkpoint was saved without a recorder.
     """
 
-    rows: int
+    num_rows_written: int
     """Number of rows written so far, one per measured update. The count continues when the run is resumed."""
 
     def begin(self, progress: Progress, log: Callable[[str], None], show: Callable[[Record], None]) -> None:
@@ -133,7 +133,7 @@ class Recorder(UpdateObserver, Probe, Protocol):
         Args:
             progress: The restored position, or the start of the run.
             log: Receives status messages during long measurements.
-            show: Receives each row after it has been written and `rows` has been incremented.
+            show: Receives each row after it has been written and `num_rows_written` has been incremented.
         """
 
     def seconds(self) -> dict[str, float]:

@@ -109,7 +109,7 @@ class FullBatchEngine(SingleModelEngine):
         self.micro_batches.put(index, loss_sum, batch.num_targets)
         if (observer := get_active_observer(self.observer, update)) is not None:
             contiguous = [g.contiguous() for g in gradients]
-            observer.micro_batch(update, index, contiguous, loss_sum, batch.num_targets)
+            observer.after_micro_batch(update, index, contiguous, loss_sum, batch.num_targets)
         self._accumulator.add(gradients)
 
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
@@ -118,7 +118,7 @@ class FullBatchEngine(SingleModelEngine):
         num_missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
         if num_missing:
             raise RuntimeError(f"update {update.number} is missing {num_missing} micro-batches of the fixed set")
-        for p, g in zip(self._parameters, self._accumulator.total(), strict=True):
+        for p, g in zip(self._parameters, self._accumulator.finalize(), strict=True):
             p.grad = g
         return self._optimizer_step(
             self.micro_batches.total_loss(), self.micro_batches.total_targets(), scalars, update

@@ -44,7 +44,7 @@ class Accumulator(Protocol):
     def all_reduce(self, ranks: Ranks) -> None:
         """Sum across ranks, in place."""
 
-    def total(self) -> list[Tensor]:
+    def finalize(self) -> list[Tensor]:
         """Return the sums in the gradients' dtype. Call it once per update.
 
         The tensors are valid until `clear` and may be modified.
@@ -81,7 +81,7 @@ class PlainSum:
     def all_reduce(self, ranks: Ranks) -> None:
         ranks.all_reduce(self._sums)
 
-    def total(self) -> list[Tensor]:
+    def finalize(self) -> list[Tensor]:
         return [s.to(dtype) for s, dtype in zip(self._sums, self._dtypes, strict=True)]
 
     def clear(self) -> None:
@@ -119,7 +119,7 @@ class CompensatedSum:
     def all_reduce(self, ranks: Ranks) -> None:
         ranks.all_reduce([*self._sums, *self._compensations])
 
-    def total(self) -> list[Tensor]:
+    def finalize(self) -> list[Tensor]:
         return self._sums
 
     def clear(self) -> None:
@@ -182,7 +182,7 @@ class FixedPointSum:
         ranks.all_reduce([*self._sums, peaks])
         self._peaks.copy_(peaks.amax(0))
 
-    def total(self) -> list[Tensor]:
+    def finalize(self) -> list[Tensor]:
         """Return the sums, and recalibrate the exponents on this update's gradients."""
         peaks, scales = self._peaks.tolist(), self._scales()
         if any(math.isfinite(peak) and peak * scale > self._limit for peak, scale in zip(peaks, scales, strict=True)):

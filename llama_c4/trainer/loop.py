@@ -85,7 +85,7 @@ def train(
     """
 
     def run_probes_and_save(update: Update) -> None:
-        if due_probes := [probe for probe in probes if probe.due(update)]:
+        if due_probes := [probe for probe in probes if probe.should_measure(update)]:
             with logger.phase("evaluation"):
                 records = [probe.measure(engine, progress) for probe in due_probes]
             # Log only after all probes have finished, because an interrupted run repeats all of them on resume.

@@ -23,7 +23,7 @@ from llama_c4.training_plan import Update
 
 def get_active_observer(observer: UpdateObserver | None, update: Update) -> UpdateObserver | None:
     """Return the observer if it wants to observe this update, else None."""
-    return observer if observer is not None and observer.wants(update) else None
+    return observer if observer is not None and observer.should_observe(update) else None
 
 
 class SingleModelEngine(AccumulatingEngine):

@@ -31,7 +31,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.arena import Arena, ArenaLayout
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.llama import Llama
@@ -131,7 +131,7 @@ class PackedEngine(AccumulatingEngine):
             self.target_counts += batch.num_targets // self.num_workers
             self._all_have_targets = True
         else:
-            self.target_counts += (batch.targets != IGNORED).flatten(1).sum(dim=1)
+            self.target_counts += (batch.targets != IGNORE_INDEX).flatten(1).sum(dim=1)
         self.is_mid_update = True
 
     def step_scalars(self, lr: float, update: Update) -> Sequence[float]:

@@ -37,7 +37,7 @@ class MicroBatchWriter:
     def __init__(self, run_dir: Path, engine: FullBatchEngine) -> None:
         self._run_dir, self._engine = run_dir, engine
 
-    def due(self, update: Update) -> bool:
+    def should_measure(self, update: Update) -> bool:
         return True
 
     def measure(self, engine: Engine, progress: Progress) -> None:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from llama_c4.benchmark import gpu_suite
-from llama_c4.benchmark.gpu_suite import RUNS, build_run_overrides, format_page, run_suite
+from llama_c4.benchmark.gpu_suite import RUN_OVERRIDES, build_run_overrides, format_page, run_suite
 from llama_c4.config.compose import compose_config
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.measure import measure_runs
@@ -96,7 +96,7 @@ def test_broken_cuda_graph_misses_the_loss_goal() -> None:
 
 
 def test_runs_have_the_batch_sizes_of_their_goals() -> None:
-    configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUNS}
+    configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUN_OVERRIDES}
     batches = {name: config.training.batch_tokens for name, config in configs.items()}
     assert batches == {
         "20m": 131072, "90m": 32768, "packed-4": 131072, "packed-8": 131072, "accumulation": 11 * 4 * 512,

@@ -14,7 +14,7 @@ SMALLEST = "--model tiny --context-length 16 --micro-batch-size 2 --rounds 1"
 def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> None:
     pytest.importorskip("transformers", reason="the peers are those of transformers")
     pytest.importorskip("accelerate", reason="transformers' Trainer needs accelerate")
-    names = ("plain torch, same levers", peers.TRAINER)
+    names = ("plain torch, same levers", peers.HF_TRAINER_NAME)
     lines, record = compare(peers, f"{SMALLEST} --warmup 1 --candidates", *names)
     assert (record["benchmark"], record["model"], record["precision"]) == ("peers", "tiny", "float32")
     assert (record["context_length"], record["micro_batch_size"], record["rounds"], record["warmup"]) == (16, 2, 1, 1)
@@ -32,6 +32,6 @@ def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> N
 @pytest.mark.slow
 def test_evaluation_matches_plain_torch(compare: Compare) -> None:
     args = f"{SMALLEST} --warmup 0 --evaluation --candidates"
-    _, record = compare(peers, args, peers.TRAINER, "plain torch")
+    _, record = compare(peers, args, peers.HF_TRAINER_NAME, "plain torch")
     ours, theirs = record["results"].values()  # the Trainer is skipped for evaluation
     assert ours["values"] == pytest.approx(theirs["values"], rel=1e-5)

@@ -15,7 +15,7 @@ from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import CosineConfig
 from llama_c4.model.accounting import num_parameters
-from llama_c4.run.estimate import describe_tuned_recipe
+from llama_c4.run.estimate import describe_workload
 
 FILES = sorted(path.stem for path in sweeps_dir().glob("campaign_*.yaml"))
 
@@ -159,7 +159,7 @@ def test_an_epoch_or_update_beyond_the_end_of_a_run_is_rejected(tree: dict[str, 
 
 def test_settings_tuned_for_one_stage_are_rejected_for_another(tree: dict[str, Any], tmp_path: Path) -> None:
     first = compose_candidates(parse(tree), tmp_path)["first"][0].config
-    tree["overrides"].append(f"runtime.tuned_for='2 cores, torch 2.11, {describe_tuned_recipe(first)}, float32'")
+    tree["overrides"].append(f"runtime.tuned_for='2 cores, torch 2.11, {describe_workload(first)}, float32'")
     with pytest.raises(ConfigError) as caught:
         compose_candidates(parse(tree), tmp_path)
     (error,) = caught.value.messages

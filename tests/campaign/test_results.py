@@ -103,7 +103,7 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
     write_campaign_report(campaign.folder, out)
     text = out.read_text()
     assert "<title>Campaign test</title>" in text and "Response to the learning rate, stage first" in text
-    assert "Losses of stage first" in text and "best subset loss" in text and "equal losses" in text
+    assert "Losses of stage first" in text and "min subset loss" in text and "equal losses" in text
     assert "diverged" in text and "experiment=NAME" in text and "test-third-1" in text
     assert (campaign.folder / "comparison.json").exists() and (tmp_path / "page_figures" / "loss.png").exists()
     assert "<script" not in text and "http://" not in text.replace("http://www.w3.org", "")

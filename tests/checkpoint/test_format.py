@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from llama_c4.checkpoint.format import (
     FOOTER_BYTES,
+    FORMAT_VERSIONS,
     MAGIC,
-    VERSIONS,
     CorruptCheckpointError,
     read_checkpoint,
     read_index,
@@ -184,7 +184,7 @@ def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, da
 
 
 @pytest.mark.parametrize(
-    ("version", "age"), [(max(VERSIONS.values()) + 1, "newer"), (99, "newer"), (1, "older"), (0, "older")]
+    ("version", "age"), [(max(FORMAT_VERSIONS.values()) + 1, "newer"), (99, "newer"), (1, "older"), (0, "older")]
 )
 def test_unsupported_version_is_rejected_but_not_as_corrupt(path: Path, version: int, age: str) -> None:
     path.write_bytes(with_footer(*split_file(path), version=version))
@@ -222,7 +222,7 @@ def test_payload_that_differs_from_the_index_is_rejected(path: Path) -> None:
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"gone\.pt: cannot be read \(No such file"):
+    with pytest.raises(CheckpointError, match=r"gone\.pt cannot be read \(No such file"):
         read_checkpoint(tmp_path / "gone.pt")
 
 

@@ -154,7 +154,7 @@ def test_saving_succeeds_after_space_is_freed(small_disk: Path) -> None:
 def test_json_file_is_unchanged_by_a_write_to_a_full_disk(small_disk: Path) -> None:
     write_json(small_disk / "best.json", {"loss": 3.0})
     (small_disk / "ballast").write_bytes(bytes(3 * 2**20 - 8192))
-    with pytest.raises(TrainingError, match=r"best\.json: cannot be written \(No space left on device\)"):
+    with pytest.raises(TrainingError, match=r"best\.json cannot be written \(No space left on device\)"):
         write_json(small_disk / "best.json", {"loss": 2.0, "padding": "x" * 20_000})
     assert json.loads((small_disk / "best.json").read_text()) == {"loss": 3.0}
     assert list_files(small_disk) == {"best.json", "ballast"}

@@ -369,7 +369,7 @@ def test_best_json_is_removed_when_there_is_no_best(tmp_path: Path) -> None:
 def test_status_write_error_is_ignored_for_a_failed_run(tmp_path: Path) -> None:
     with claim(tmp_path / "demo") as folder:
         (folder.path / ".status.json.partial").mkdir()  # opening it for writing fails, for root too
-        with pytest.raises(TrainingError, match=r"status\.json: cannot be written"):
+        with pytest.raises(TrainingError, match=r"status\.json cannot be written"):
             folder.write_status("evaluating", update=1, targets=1, total_targets=1)
         folder.write_status("failed", update=1, targets=1, total_targets=1)
 

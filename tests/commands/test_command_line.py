@@ -126,7 +126,7 @@ def test_help_lists_the_overrides_that_evaluate_and_resume_accept(capsys: pytest
     assert all(part in text for part in ("latest", "checkpoints/epoch-", ".pt", "subset", "worker K"))
     main(["train", "--help"])
     text = " ".join(capsys.readouterr().out.split())
-    assert "recipe" in text and "training.extend=true" in text
+    assert "config.yaml" in text and "training.extend=true" in text
 
 
 def test_options_may_appear_between_overrides() -> None:

@@ -12,7 +12,7 @@ from llama_c4.campaign.driver import set_up_campaign
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity, run_folder
-from llama_c4.config.legacy_presets import CORRECTIONS, apply_legacy_presets, list_legacy_overrides
+from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, apply_legacy_presets, list_legacy_overrides
 from llama_c4.config.sweep import plan_jobs, plan_sweep
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import scan
@@ -96,9 +96,9 @@ def test_runs_keep_a_default_that_was_corrected(overrides, default, released_ide
     corrected = compose(*overrides)
     assert not recipe_identity(corrected).startswith(released_identity)
     store(compose_config([default, *overrides]))
-    assert compose(*overrides, CORRECTIONS[default]) == corrected and not capsys.readouterr().err
+    assert compose(*overrides, CORRECTED_OVERRIDES[default]) == corrected and not capsys.readouterr().err
     assert recipe_identity(compose(*overrides)).startswith(released_identity)
-    assert CORRECTIONS[default] in capsys.readouterr().err
+    assert CORRECTED_OVERRIDES[default] in capsys.readouterr().err
 
 
 def test_a_run_of_the_first_release_keeps_its_preset_and_its_decay():

@@ -10,7 +10,14 @@ from pathlib import Path
 import numpy as np
 
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import DTYPE, FORMAT, MANIFEST, VERSION, TokenCache, compute_manifest_identity
+from llama_c4.data.cache import (
+    CACHE_FORMAT,
+    CACHE_VERSION,
+    MANIFEST_FILE,
+    TOKEN_DTYPE,
+    TokenCache,
+    compute_manifest_identity,
+)
 
 VOCAB_SIZE = 17
 CONTEXT_LENGTH = 4
@@ -43,9 +50,9 @@ def write_cache(
         "validation": small_tokens(VALIDATION_TOKENS, seed=2) if validation is None else validation,
     }
     manifest = {
-        "format": FORMAT,
-        "version": VERSION,
-        "dtype": DTYPE,
+        "format": CACHE_FORMAT,
+        "version": CACHE_VERSION,
+        "dtype": TOKEN_DTYPE,
         "ancestors": [{"identity": identity, "train_tokens": tokens} for identity, tokens in ancestors],
         "vocab_size": vocab_size,
         "eos_id": None,
@@ -63,7 +70,7 @@ def write_cache(
         },
     }
     manifest["identity"] = compute_manifest_identity(manifest)
-    (path / MANIFEST).write_text(json.dumps(manifest))
+    (path / MANIFEST_FILE).write_text(json.dumps(manifest))
     return TokenCache.open(path)
 
 

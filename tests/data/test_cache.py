@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import MANIFEST, TokenCache, compute_manifest_identity, get_partial_path
+from llama_c4.data.cache import MANIFEST_FILE, TokenCache, compute_manifest_identity, get_partial_path
 from tests.data.small_cache import SHARD_TOKENS, TRAIN_TOKENS, small_tokens, write_cache
 
 
@@ -20,10 +20,10 @@ def cache(tmp_path: Path) -> TokenCache:
 
 
 def edit_manifest(path: Path, *, sign: bool, **changes: Any) -> None:
-    manifest = {**json.loads((path / MANIFEST).read_text()), **changes}
+    manifest = {**json.loads((path / MANIFEST_FILE).read_text()), **changes}
     if sign:
         manifest["identity"] = compute_manifest_identity(manifest)
-    (path / MANIFEST).write_text(json.dumps(manifest))
+    (path / MANIFEST_FILE).write_text(json.dumps(manifest))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_wrong_output_buffer_is_rejected(cache: TokenCache, out: np.ndarray) -> 
 def test_shard_truncated_after_opening_is_reported(cache: TokenCache) -> None:
     shard = cache.train.shards[2].path
     shard.write_bytes(shard.read_bytes()[:-2])
-    with pytest.raises(DataError, match=rf"{shard.name}: ends before token 11"):
+    with pytest.raises(DataError, match=rf"{shard.name} ends before token 11"):
         cache.train.read(0, 129)
 
 
@@ -98,7 +98,7 @@ def test_opening_finds_a_truncated_or_missing_shard_without_hashing(cache: Token
     with pytest.raises(DataError, match=rf"{shard.name}: .*21 bytes.* 22"):
         TokenCache.open(cache.path)
     shard.unlink()
-    with pytest.raises(DataError, match=f"{shard.name}: cannot read"):
+    with pytest.raises(DataError, match=f"{shard.name} cannot be read"):
         TokenCache.open(cache.path)
 
 
@@ -133,7 +133,7 @@ def test_edited_or_unsupported_manifest_is_rejected(
 
 
 def test_shard_path_outside_the_cache_is_rejected(cache: TokenCache) -> None:
-    splits = json.loads((cache.path / MANIFEST).read_text())["splits"]
+    splits = json.loads((cache.path / MANIFEST_FILE).read_text())["splits"]
     splits["train"]["shards"][0]["file"] = "../secret"
     edit_manifest(cache.path, sign=True, splits=splits)
     with pytest.raises(DataError, match=r"'\.\./secret'"):
@@ -141,7 +141,7 @@ def test_shard_path_outside_the_cache_is_rejected(cache: TokenCache) -> None:
 
 
 def test_invalid_json_manifest_is_rejected(cache: TokenCache) -> None:
-    (cache.path / MANIFEST).write_text("{")
+    (cache.path / MANIFEST_FILE).write_text("{")
     with pytest.raises(DataError, match="invalid JSON"):
         TokenCache.open(cache.path)
 

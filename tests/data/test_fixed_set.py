@@ -84,7 +84,7 @@ def test_only_the_state_of_the_same_set_is_accepted(cache: TokenCache) -> None:
     state = fixed(cache).state_dict(12)
     fixed(cache).check_state(state)
     for other, message in (
-        (fixed(cache, num_blocks=6), "data.fixed_tokens, in blocks is 6 in this run and 7 in the checkpoint"),
+        (fixed(cache, num_blocks=6), "data.fixed_tokens, in sequences is 6 in this run and 7 in the checkpoint"),
         (fixed(cache, seed=None), "is None in this run and 3 in the checkpoint"),
     ):
         with pytest.raises(CheckpointError, match=message):

@@ -46,7 +46,7 @@ def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path:
     assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
     halves = InMemoryBlocks.from_rows(fixed_set.blocks(4)).gather(np.arange(30), device=CPU)
     assert torch.equal(halves.targets, read_blocks(cache.train, range(30), context_length=4, device=CPU).targets)
-    with pytest.raises(DataError, match="rows of 8 targets cannot be cut into blocks of 3"):
+    with pytest.raises(DataError, match="rows of 8 targets cannot be cut into sequences of 3"):
         fixed_set.blocks(3)
 
 
@@ -82,7 +82,7 @@ def test_different_corrupt_and_oversized_sets_are_rejected(cache: TokenCache, tm
     (folder / "train_tokens.npy").write_bytes(content)
     with pytest.raises(DataError, match=r"train_tokens\.npy is corrupt"):
         make_fixed_set(folder, cache, RULE)
-    with pytest.raises(DataError, match=r"has 16 blocks of 8 targets.* 17"):
+    with pytest.raises(DataError, match=r"has 16 sequences of 8 targets.* 17"):
         write_fixed_set(
             tmp_path / "x", cache, FixedSetSpec(num_rows=17, context_length=8, document_end=3, segment_cap=4)
         )
@@ -99,7 +99,7 @@ def test_a_published_set_is_read_without_our_checksums(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="checksum='other'"):
         open_fixed_set(tmp_path, verify=True)
     np.save(tmp_path / "train_tokens.npy", rows.astype(np.int32))
-    with pytest.raises(DataError, match="contains int32"):
+    with pytest.raises(DataError, match=r"int32.*expected uint16"):
         open_fixed_set(tmp_path)
     for name, content in (("train_tokens.npy", b""), ("dataset_info.json", b"[1]")):
         (tmp_path / name).write_bytes(content)

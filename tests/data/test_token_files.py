@@ -133,7 +133,7 @@ def test_invalid_file_error_has_its_name_and_a_hint(folder: Path, index: int, va
     content = np.frombuffer(file.read_bytes(), "<i4").copy()
     content[index] = value
     file.write_bytes(content.tobytes())
-    with pytest.raises(DataError, match=f"fineweb_train_000001.bin: .*{message}"):
+    with pytest.raises(DataError, match=f"fineweb_train_000001.bin .*{message}"):
         prepare_cache(folder)
 
 

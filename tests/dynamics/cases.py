@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, jacrev
 
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.model.llama import Llama
 from llama_c4.runtime.seeding import make_generator
@@ -23,7 +23,7 @@ def random_batch(rows: int, index: int, *, ignored: int = 0) -> Batch:
     """Sample random token IDs. The first `ignored` targets are ignored."""
     rng = make_generator(0, "batch", index)
     tokens, targets = (torch.randint(0, VOCABULARY, (rows, LENGTH), generator=rng) for _ in range(2))
-    targets.view(-1)[:ignored] = IGNORED
+    targets.view(-1)[:ignored] = IGNORE_INDEX
     return Batch(tokens, targets, rows * LENGTH - ignored)
 
 
@@ -61,7 +61,7 @@ def dense_hessian() -> Tensor:
         parts = flat.split([shape.numel() for shape in shapes.values()])
         weights = {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
         logits = functional_call(model, weights, (tokens,)).flatten(0, 1)
-        is_valid = targets.flatten() != IGNORED
+        is_valid = targets.flatten() != IGNORE_INDEX
         losses = logits.logsumexp(-1) - logits.gather(1, targets.flatten().clamp_min(0)[:, None])[:, 0]
         return (losses * is_valid).sum() / is_valid.sum()
 
@@ -79,7 +79,7 @@ class Quadratic(nn.Module):
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         loss = self.x @ self.matrix @ self.x / 2 + self.slope @ self.x
-        return loss * (targets != IGNORED).sum()
+        return loss * (targets != IGNORE_INDEX).sum()
 
 
 @final
@@ -96,7 +96,7 @@ class Bigram(nn.Module):
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         logits = self(tokens).flatten(0, -2)
-        return nn.functional.cross_entropy(logits, targets.flatten(), ignore_index=IGNORED, reduction="sum")
+        return nn.functional.cross_entropy(logits, targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum")
 
 
 @final

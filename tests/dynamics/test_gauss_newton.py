@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, jacrev
 
-from llama_c4.data.batch import IGNORED
+from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.dynamics.gauss_newton import GaussNewton
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
@@ -25,7 +25,7 @@ def dense_gauss_newton(model: nn.Module) -> Tensor:
         for jacobian, logits, target in zip(
             joined.flatten(0, 1), model(batch.tokens).flatten(0, 1), batch.targets.flatten(), strict=True
         ):
-            if target != IGNORED:
+            if target != IGNORE_INDEX:
                 p = logits.detach().softmax(0)
                 part = jacobian.T @ (torch.diag(p) - torch.outer(p, p)) @ jacobian
                 total = part if total is None else total + part

@@ -81,7 +81,7 @@ def test_long_iteration_has_no_spurious_eigenvalues() -> None:
     lanczos = Lanczos(operator, start_vector(operator, seed=0), capacity=150)
     while not lanczos.is_exhausted:
         lanczos.advance()
-    extremes = lanczos.extremes(top=3, bottom=1, tolerance=1e-9)
+    extremes = lanczos.estimate_extremes(top=3, bottom=1, tolerance=1e-9)
     assert [r.value for r in extremes.top[:2]] == pytest.approx([100, 99.9], rel=1e-12)
     assert extremes.top[2].value < 1 + 1e-9 and extremes.bottom[0].value == pytest.approx(-3, rel=1e-12)
     basis = lanczos.state_dict()["basis"]
@@ -99,7 +99,7 @@ def test_residual_and_error_estimate_bound_the_true_error() -> None:
     lanczos = Lanczos(operator, start_vector(operator, seed=1), capacity=40)
     for _ in range(25):
         lanczos.advance()
-        top = lanczos.extremes(top=1, bottom=0, tolerance=1e-3).top[0]
+        top = lanczos.estimate_extremes(top=1, bottom=0, tolerance=1e-3).top[0]
         assert float((values - top.value).abs().min()) <= top.residual + 1e-12
         if top.residual < 0.1:
             assert 2.0 - top.value <= 1.5 * top.error + 1e-12
@@ -120,7 +120,9 @@ def test_saved_iteration_resumes_bit_exactly() -> None:
     for _ in range(8):
         second.advance()
     counts = {"top": 3, "bottom": 3}
-    assert second.extremes(**counts, tolerance=1e-3) == uninterrupted.extremes(**counts, tolerance=1e-3)
+    assert second.estimate_extremes(**counts, tolerance=1e-3) == uninterrupted.estimate_extremes(
+        **counts, tolerance=1e-3
+    )
     assert all(map(torch.equal, second.vectors(**counts), uninterrupted.vectors(**counts)))
     with pytest.raises(ValueError, match="does not fit"):
         Lanczos(operator, start, capacity=5).load_state_dict(first.state_dict())

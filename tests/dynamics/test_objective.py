@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.objective import Objective, ProbeSet, SplitHalf, split_half
 from tests.dynamics.cases import Quadratic, ragged_set, random_batch, relative_error, trained_llama
 
@@ -58,7 +58,7 @@ def test_probe_set_validates_target_counts() -> None:
         ProbeSet("wrong", (Batch(batch.tokens, batch.targets, 9),))
     with pytest.raises(ValueError, match="no batch"):
         ProbeSet("empty", ())
-    nothing = Batch(batch.tokens, torch.full_like(batch.targets, IGNORED), 0)
+    nothing = Batch(batch.tokens, torch.full_like(batch.targets, IGNORE_INDEX), 0)
     with pytest.raises(ValueError, match="num_targets=0"):
         ProbeSet("nothing", (nothing,))
 

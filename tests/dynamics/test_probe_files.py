@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from llama_c4.config.errors import DataError
-from llama_c4.dynamics.probe_files import FORMAT, KEY, load_probe_set, save_probe_set
+from llama_c4.dynamics.probe_files import METADATA_KEY, PROBE_SET_FORMAT, load_probe_set, save_probe_set
 from tests.dynamics.cases import ragged_set
 
 
@@ -35,12 +35,12 @@ def test_missing_corrupt_and_foreign_files_are_rejected(tmp_path: Path) -> None:
         save_probe_set(file, ragged_set())
     tensors = load_file(path)
     tensors["tokens.0"][0, 0] += 1
-    header = {"format": FORMAT, "name": "x", "digest": ragged_set().digest}
-    save_file(tensors, path, metadata={KEY: json.dumps(header)})
+    header = {"format": PROBE_SET_FORMAT, "name": "x", "digest": ragged_set().digest}
+    save_file(tensors, path, metadata={METADATA_KEY: json.dumps(header)})
     with pytest.raises(DataError, match="digest"):
         load_probe_set(path)
     save_file(tensors, path)
-    with pytest.raises(DataError, match=FORMAT):
+    with pytest.raises(DataError, match=PROBE_SET_FORMAT):
         load_probe_set(path)
     path.write_bytes(b"text")
     with pytest.raises(DataError, match="cannot be read"):

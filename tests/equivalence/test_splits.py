@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.data.batch import IGNORED
+from llama_c4.data.batch import IGNORE_INDEX
 from tests.tiny_llama import accumulate, llama_engine, run_plan, tiny_llama
 from tests.tiny_training import TinyStream, adamw, tiny_plan, weights
 
@@ -26,10 +26,10 @@ def accumulated(split: int, *, loss: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("loss", LOSSES)
 def test_every_split_with_unequal_target_counts_gives_the_mean_gradient(loss: Any) -> None:
     model, batch = tiny_llama(), STREAM.batch(0, 4)
-    per_block = [int((row != IGNORED).sum()) for row in batch.targets]
+    per_block = [int((row != IGNORE_INDEX).sum()) for row in batch.targets]
     assert len(set(per_block)) > 1 and sum(per_block) == batch.num_targets < 16
     log_p = model(batch.tokens).log_softmax(-1).flatten(0, 1)
-    picked = log_p[torch.arange(16), batch.targets.clamp(min=0).flatten()][batch.targets.flatten() != IGNORED]
+    picked = log_p[torch.arange(16), batch.targets.clamp(min=0).flatten()][batch.targets.flatten() != IGNORE_INDEX]
     mean = -picked.mean()
     mean.backward()
     for split in (1, 2, 3, 4):

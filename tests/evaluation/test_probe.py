@@ -126,7 +126,7 @@ def test_only_batches_of_the_full_size_run_compiled(cache: TokenCache, monkeypat
 
 def test_probe_is_due_at_epoch_ends_and_records_its_position(cache: TokenCache) -> None:
     model, probe = TinyModel(), SubsetProbe(validator(cache), PLAN)
-    assert [probe.due(PLAN.update(i)) for i in range(6)] == [False, True, False, True, False, True]
+    assert [probe.should_measure(PLAN.update(i)) for i in range(6)] == [False, True, False, True, False, True]
     record = probe.measure(Engine(model), Progress(update=4, sequences=12))
     expected = validator(cache).evaluate_subset(model)
     assert record.pop("seconds") > 0
@@ -149,7 +149,7 @@ def test_the_training_sample_is_measured_at_epoch_ends_over_blocks_spread_evenly
     # The cache has 32 blocks. The first 20 are sampled at the midpoints of 5 intervals of 4.
     sampled = validator(cache, subset_blocks=5, sampled_train_tokens=20 * CONTEXT_LENGTH + 1)
     probe = TrainingSampleProbe(sampled, PLAN)
-    assert [probe.due(PLAN.update(i)) for i in range(3)] == [False, True, False]
+    assert [probe.should_measure(PLAN.update(i)) for i in range(3)] == [False, True, False]
     record = probe.measure(Engine(model), Progress(update=4, sequences=12))
     direct = evaluate_blocks(
         model, cache.train, [2, 6, 10, 14, 18], context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()

@@ -190,7 +190,7 @@ def test_modes_rng_weights_and_gradients_are_preserved(split: TokenSplit, failur
 
 
 def test_empty_set_is_rejected(split: TokenSplit) -> None:
-    with pytest.raises(DataError, match="validation split has no block to evaluate"):
+    with pytest.raises(DataError, match="validation split has no sequence to evaluate"):
         evaluate(TinyModel(), split, indices=[])
 
 

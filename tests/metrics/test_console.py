@@ -24,7 +24,7 @@ from rich.cells import cell_len
 from llama_c4.metrics.console import BarSink, GuardedStream, PlainSink, build_display, open_log, render_bar
 from llama_c4.metrics.console_text import RemainingTimeEstimator, format_record
 from llama_c4.metrics.pack_console import PackDisplay
-from llama_c4.metrics.sinks import FINAL
+from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE
 from llama_c4.training_plan import TrainingPlan
 from tests.processes import shown_on
 
@@ -141,7 +141,7 @@ def test_plain_display_announces_the_final_evaluation_once() -> None:
     assert display is not None
     display.write(validation(78, 3.5, num_targets=256, seconds=0.01))
     for _ in range(2):  # as in a pack of two runs
-        display.phase(FINAL)
+        display.phase(FINAL_EVALUATION_PHASE)
     (line,) = stream.getvalue().splitlines()[1:]
     assert line.endswith("2.6M targets  1 min 40 s left")
 

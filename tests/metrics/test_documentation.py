@@ -9,15 +9,15 @@ from typing import get_args
 import pytest
 
 from llama_c4.checkpoint.run_folder import RunState
-from llama_c4.metrics.records import FIELDS
+from llama_c4.metrics.records import FIELDS_BY_KIND
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "runs.md").read_text(encoding="utf-8")
 NAMED = set(re.findall(r"`([^`\s]+)`", TEXT))
 
 
-@pytest.mark.parametrize("kind", FIELDS)
+@pytest.mark.parametrize("kind", FIELDS_BY_KIND)
 def test_every_field_of_a_record_is_documented(kind: str) -> None:
-    assert {kind, *FIELDS[kind]} - {"kind"} <= NAMED
+    assert {kind, *FIELDS_BY_KIND[kind]} - {"kind"} <= NAMED
 
 
 def test_every_state_of_a_run_is_documented() -> None:

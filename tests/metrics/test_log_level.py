@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.metrics.console import build_display, open_log
 from llama_c4.metrics.pack_console import PackDisplay
-from llama_c4.metrics.sinks import FINAL
+from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE
 from tests.metrics.runs import validation
 from tests.metrics.test_console import PLAN, train
 
@@ -19,7 +19,7 @@ def exercise(display):
     display.advance(1, 1024)
     display.write(train())
     display.write(validation(78, 3.5))
-    display.phase(FINAL)
+    display.phase(FINAL_EVALUATION_PHASE)
     display.message("a status message")
     display.message("warning: careful")
     display.close(0)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from llama_c4.metrics.best_validation import BestTracker
-from llama_c4.metrics.records import FIELDS, check_record, from_line, from_strict, to_line, to_strict
+from llama_c4.metrics.records import FIELDS_BY_KIND, check_record, from_line, from_strict, to_line, to_strict
 
 from .runs import validation
 
@@ -46,9 +46,9 @@ def test_invalid_line_is_rejected(line: bytes) -> None:
         from_line(line)
 
 
-@pytest.mark.parametrize("kind", FIELDS)
+@pytest.mark.parametrize("kind", FIELDS_BY_KIND)
 def test_record_with_a_missing_field_is_rejected(kind: str) -> None:
-    record: dict[str, Any] = dict.fromkeys(FIELDS[kind], 1.0) | {"kind": kind}
+    record: dict[str, Any] = dict.fromkeys(FIELDS_BY_KIND[kind], 1.0) | {"kind": kind}
     check_record(record | {"more": 2})
     for field in set(record) - {"kind"}:
         with pytest.raises(ValueError, match=f"of kind '{kind}' lacks {field}"):

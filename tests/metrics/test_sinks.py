@@ -129,7 +129,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_full_disk_raises_and_leaves_no_partial_line(small_disk: Path) -> None:
     sink = JsonlSink(small_disk / "metrics.jsonl")
     written = 0
-    with pytest.raises(TrainingError, match=r"metrics\.jsonl: .*No space left on device.*\b3"):
+    with pytest.raises(TrainingError, match=r"metrics\.jsonl .*No space left on device.*\b3"):
         for written in range(100):
             sink.write({"kind": "train", "update": written, "padding": "x" * 3000})
     assert [row["update"] for row in rows(sink.path)] == list(range(written)) and written > 10

@@ -98,7 +98,7 @@ def test_initial_residual_stream_and_loss_match_worked_values(
 ) -> None:
     model = tiny_speedrun(vocab_size=48, document_begin=47)
     factors = []
-    for name in ("_layer", "_last_layer", "_final_mix"):
+    for name in ("_apply_layer", "_apply_last_layer", "_apply_final_mix"):
         method = getattr(model, name)
 
         def keep(*arguments: Any, method: Any = method) -> Any:

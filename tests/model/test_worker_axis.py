@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.data.batch import IGNORED
+from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.model.arena import Arena
 from llama_c4.model.llama import Llama, build_model
 from tests.tiny_llama import llama_config
@@ -49,8 +49,8 @@ def blocks(*, ignored: bool = True) -> tuple[Tensor, Tensor]:
     generator = torch.Generator().manual_seed(5)
     tokens, targets = torch.randint(0, V, (2, N, B, T), generator=generator)
     if ignored:
-        targets[1, 0, 3] = IGNORED
-        targets[2, 1] = IGNORED
+        targets[1, 0, 3] = IGNORE_INDEX
+        targets[2, 1] = IGNORE_INDEX
     return tokens, targets
 
 
@@ -185,7 +185,7 @@ def test_rope_table_survives_casts_and_is_not_in_the_state_dict() -> None:
 
 def test_a_worker_whose_labels_are_all_ignored_adds_nothing() -> None:
     model, (tokens, targets) = packed(loss="chunked"), blocks()
-    targets[0] = IGNORED
+    targets[0] = IGNORE_INDEX
     sums = model.loss_sum(tokens, targets)
     sums.sum().backward()
     assert sums[0] == 0 and all(not p.grad[0].any() for p in model.parameters())

@@ -9,7 +9,7 @@ import threading
 import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.runtime.process_state import library_call
+from llama_c4.runtime.process_state import restore_process_state
 
 def print_backward_thread():
     x = torch.ones(8, device="cuda", requires_grad=True)
@@ -17,7 +17,7 @@ def print_backward_thread():
     torch.autograd.grad(x.sum(), x)
 
 config = compose_config(["model=tiny", "data=markov", "runtime=gpu", "runtime.compile=false"])
-with library_call():
+with restore_process_state():
     build_runtime(config.runtime)
     print_backward_thread()
 print(torch.autograd.is_multithreading_enabled())

@@ -11,7 +11,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import AnvilConfig, NorMuonConfig
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.momentum_schedule import compute_momentum
-from llama_c4.optim.muon_variants import RULES, build_rule, normalize_by_second_moment
+from llama_c4.optim.muon_variants import MATRIX_RULES, build_rule, normalize_by_second_moment
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.cases import LRS, gradients_at, optim_config, trained
@@ -24,7 +24,7 @@ rules_with_adamw = pytest.mark.parametrize("name", NAMES[:3])
 
 
 def test_every_matrix_optimizer_is_tested_here() -> None:
-    assert {type(optim_config(name)) for name in NAMES} == set(RULES)
+    assert {type(optim_config(name)) for name in NAMES} == set(MATRIX_RULES)
 
 
 @rules_with_adamw
@@ -122,9 +122,11 @@ def test_batched_directions_match_separate_directions(name: str) -> None:
 
     batched, separate = states(), states()
     for step in range(4):
-        actual = rule.directions(step, grads, batched)
+        actual = rule.compute_directions(step, grads, batched)
         for i, g in enumerate(grads):
-            torch.testing.assert_close(actual[i], rule.directions(step, [g], [separate[i]])[0], rtol=1e-12, atol=1e-13)
+            torch.testing.assert_close(
+                actual[i], rule.compute_directions(step, [g], [separate[i]])[0], rtol=1e-12, atol=1e-13
+            )
 
 
 @every_rule
@@ -133,7 +135,9 @@ def test_transposed_matrix_gets_the_transposed_direction(name: str) -> None:
     g = torch.randn(4, 7, generator=random, dtype=torch.float64)
     rule = build_rule(optim_config(name))
     wide, tall = ({key: x.new_zeros(shape) for key, shape in rule.shapes(x).items()} for x in (g, g.mT))
-    torch.testing.assert_close(rule.directions(0, [g], [wide])[0], rule.directions(0, [g.mT], [tall])[0].mT)
+    torch.testing.assert_close(
+        rule.compute_directions(0, [g], [wide])[0], rule.compute_directions(0, [g.mT], [tall])[0].mT
+    )
 
 
 @pytest.mark.parametrize("dim", [-2, -1])

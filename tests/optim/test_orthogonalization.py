@@ -10,7 +10,7 @@ from torch import Tensor
 
 from llama_c4.optim.muon_variants import ANVIL_MARGINS
 from llama_c4.optim.orthogonalization import (
-    ANVIL,
+    ANVIL_COEFFICIENTS,
     NEWTON_SCHULZ,
     POLAR_EXPRESS,
     Coefficients,
@@ -23,7 +23,7 @@ from llama_c4.optim.orthogonalization import (
 ENVELOPES = {
     "newton_schulz": ((NEWTON_SCHULZ,) * 5, (0.682, 1.202), 485),
     "polar_express": (POLAR_EXPRESS, (0.859, 1.141), 989),
-    "anvil": (ANVIL, (0.99507, 1.00040), 643.13),
+    "anvil": (ANVIL_COEFFICIENTS, (0.99507, 1.00040), 643.13),
 }
 SIGMA = torch.logspace(-2.5228787452803376, 0, 200_001, dtype=torch.float64)  # from 3e-3
 
@@ -55,21 +55,21 @@ def test_anvil_matches_worked_values() -> None:
         0.5: 1.0001504636, 0.9: 1.0000995951, 1 / 1.05: 1.0004013909,
     }  # fmt: skip
     sigma = torch.tensor(list(expected), dtype=torch.float64)
-    assert composite(ANVIL, sigma)[-1].tolist() == pytest.approx(list(expected.values()), abs=6e-11)
-    assert orthogonalize(sigma.diag()[None], ANVIL, dtype=torch.float64)[0].diag().tolist() == pytest.approx(
-        list(expected.values()), abs=6e-11
-    )
+    assert composite(ANVIL_COEFFICIENTS, sigma)[-1].tolist() == pytest.approx(list(expected.values()), abs=6e-11)
+    assert orthogonalize(sigma.diag()[None], ANVIL_COEFFICIENTS, dtype=torch.float64)[
+        0
+    ].diag().tolist() == pytest.approx(list(expected.values()), abs=6e-11)
 
 
 def test_the_largest_intermediate_of_anvil_is_small() -> None:
     sigma = torch.linspace(0, 1 / 1.05, 400_001, dtype=torch.float64)
-    assert max(float(s.abs().max()) for s in composite(ANVIL, sigma)) == pytest.approx(1.532, abs=1e-3)
+    assert max(float(s.abs().max()) for s in composite(ANVIL_COEFFICIENTS, sigma)) == pytest.approx(1.532, abs=1e-3)
 
 
 def test_anvil_diverges_beyond_its_margin() -> None:
     inside, outside = torch.tensor([1 / 1.05, 0.98], dtype=torch.float64)
-    assert abs(float(composite(ANVIL, inside)[-1]) - 1) < 5e-3
-    assert float(composite(ANVIL, outside)[-1].abs()) > 1e3
+    assert abs(float(composite(ANVIL_COEFFICIENTS, inside)[-1]) - 1) < 5e-3
+    assert float(composite(ANVIL_COEFFICIENTS, outside)[-1].abs()) > 1e3
 
 
 @pytest.mark.parametrize("shape", [(6, 6), (4, 9), (9, 4), (1, 5), (5, 1)])
@@ -90,7 +90,7 @@ def test_matmuls_transform_singular_values_and_keep_singular_vectors(name: str, 
 def test_low_precision_stays_close_to_float64(dtype: torch.dtype, worst: float) -> None:
     random = torch.Generator().manual_seed(4)
     x = normalize_frobenius(torch.randn(2, 24, 48, generator=random, dtype=torch.float64), margin=1.05, eps=0.0)
-    exact, rounded = (orthogonalize(x, ANVIL, dtype=d) for d in (torch.float64, dtype))
+    exact, rounded = (orthogonalize(x, ANVIL_COEFFICIENTS, dtype=d) for d in (torch.float64, dtype))
     assert rounded.dtype == torch.float64
     assert float(torch.linalg.matrix_norm(exact - rounded, ord=2).max()) < worst
 
@@ -101,5 +101,5 @@ def test_rank_one_matrix_does_not_diverge_under_rounding(dtype: str) -> None:
         random = torch.Generator().manual_seed(seed)
         x = torch.randn(1, 16, 1, generator=random) @ torch.randn(1, 1, 16, generator=random)
         x = normalize_frobenius(x, margin=ANVIL_MARGINS[dtype], eps=1e-6)
-        results = orthogonalize(x, ANVIL, dtype=getattr(torch, dtype))
+        results = orthogonalize(x, ANVIL_COEFFICIENTS, dtype=getattr(torch, dtype))
         assert float(torch.linalg.matrix_norm(results, ord=2).max()) < 1.02

@@ -13,7 +13,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.parity import runner
-from llama_c4.parity.cases import CASES, GROUPS, TOLERANCES
+from llama_c4.parity.cases import CASE_GROUPS, CASES, TOLERANCES
 from llama_c4.parity.trace import Trace
 from tests.end_to_end.conftest import SHAPE
 
@@ -72,7 +72,7 @@ def test_unsupported_overrides_are_rejected(capsys: pytest.CaptureFixture[str]) 
     assert "runtime.device=" in output  # one of the accepted keys
 
 
-ONLY_COMPILED = [f"--skip={group}" for group in GROUPS if group != "compiled"]
+ONLY_COMPILED = [f"--skip={group}" for group in CASE_GROUPS if group != "compiled"]
 
 
 def test_a_broken_compiler_fails_with_its_reason(
@@ -92,7 +92,7 @@ def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     ones = torch.ones(1_000_320)
     reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
     wrong = replace(reference, gradient=torch.cat((torch.zeros(320), ones[320:])))
-    _, whole, tensor, _ = wrong.differences(reference)
+    _, whole, tensor, _ = wrong.compute_differences(reference)
     assert whole < TOLERANCES["bfloat16"][1] and tensor == 1 > TOLERANCES["bfloat16"][2]
 
 

@@ -6,16 +6,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.physics.edge_of_stability import EXAMPLES, HIDDEN, INPUTS, track_sharpness
-from llama_c4.physics.figures import ADAM, build_optim_config
+from llama_c4.physics.edge_of_stability import HIDDEN_SIZE, INPUT_SIZE, NUM_EXAMPLES, track_sharpness
+from llama_c4.physics.figures import ADAM_OVERRIDES, build_optim_config
 from llama_c4.physics.network import TanhNetwork
 
 
 def test_relative_sharpness_matches_dense_hessian() -> None:
     lr = 0.2
     rng = torch.Generator().manual_seed(3)
-    weights = [p.detach() for p in TanhNetwork((INPUTS, HIDDEN, HIDDEN, 1), rng).parameters()]
-    x = torch.randn(EXAMPLES, INPUTS, generator=rng)
+    weights = [p.detach() for p in TanhNetwork((INPUT_SIZE, HIDDEN_SIZE, HIDDEN_SIZE, 1), rng).parameters()]
+    x = torch.randn(NUM_EXAMPLES, INPUT_SIZE, generator=rng)
 
     def loss(flat: Tensor) -> Tensor:
         first, second, last = (
@@ -42,7 +42,7 @@ def test_gradient_descent_stays_at_the_edge_of_stability() -> None:
 
 @pytest.mark.slow
 def test_adam_preconditioned_sharpness_reaches_its_threshold() -> None:
-    optim = build_optim_config([*ADAM, "optim.lr=0.005"])
+    optim = build_optim_config([*ADAM_OVERRIDES, "optim.lr=0.005"])
     sharpness = {m.update: m.sharpness for m in track_sharpness(optim, updates=1000, every=25)}
     late = [value for update, value in sharpness.items() if update >= 400]
     assert sharpness[25] < 0.3

@@ -24,7 +24,7 @@ from llama_c4.profiling import preset, tuner
 from llama_c4.profiling.figures import render_tuning_figure
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
-from llama_c4.profiling.records import CandidateResult, machine_settings
+from llama_c4.profiling.records import CandidateResult, get_machine_settings
 from llama_c4.profiling.timed_run import measure_matmul_flops
 from llama_c4.profiling.tuner import run_benchmark, run_candidate, tune
 from llama_c4.run.build import check_tuning
@@ -136,7 +136,7 @@ def test_preset_contains_all_machine_settings(monkeypatch: pytest.MonkeyPatch, t
     preset.save_preset(result | settings, rate=1.0, command="benchmark")
     saved = read_preset_overrides(tmp_path)
     tuned = compose_config(["model=20m", *saved])
-    trained, expected = machine_settings(tuned), machine_settings(compose_config(overrides))
+    trained, expected = get_machine_settings(tuned), get_machine_settings(compose_config(overrides))
     assert trained == expected | {"runtime.compile": False}
     assert tuned.evaluation.batch_size == 8 and not any("seed" in item for item in saved)
 
@@ -156,10 +156,10 @@ def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     recipe = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", "runtime.threads=1"]
     others = {"attention": "math", "loss": "chunked", "optimizer_kernel": "foreach"}
-    settings = machine_settings(compose_config(recipe)) | {f"runtime.{key}": value for key, value in others.items()}
+    settings = get_machine_settings(compose_config(recipe)) | {f"runtime.{key}": value for key, value in others.items()}
     preset.save_preset(settings | {"training.micro_batch_size": 8}, rate=1.0, command="benchmark")
     tuned = trace_losses(compose_config([*SHAPE, *DATA, *TUNABLE_BUDGET, *read_preset_overrides(tmp_path)]))
-    differences = tuned.differences(trace_losses(compose_config(recipe)))
+    differences = tuned.compute_differences(trace_losses(compose_config(recipe)))
     assert any(differences) and all(
         d <= tolerance for d, tolerance in zip(differences, TOLERANCES["float32"], strict=True)
     )
@@ -336,7 +336,7 @@ def test_unwritable_output_fails_before_measuring(tmp_path: Path) -> None:
     bad_records = {"records": tmp_path / "file/benchmarks.jsonl", "profile": None}
     bad_profile = {"records": tmp_path / "benchmarks.jsonl", "profile": tmp_path / "file/profile"}
     for paths in (bad_records, bad_profile):
-        with pytest.raises(TrainingError, match=r"file/(benchmarks\.jsonl|profile): "):
+        with pytest.raises(TrainingError, match=r"file/(benchmarks\.jsonl|profile) cannot be written"):
             run_benchmark(SMALLEST, PROTOCOL, tune_extra_settings=False, budget_minutes=1, **paths)
 
 

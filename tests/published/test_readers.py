@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
-from llama_c4.published.readers.nanogpt_dynamics import NAMES, translate_statistics
+from llama_c4.published.readers.nanogpt_dynamics import METRIC_NAMES, translate_statistics
 from llama_c4.report.plotting.catalog import PLOTS, select_plots
 from llama_c4.report.plotting.render import render_svg
-from llama_c4.report.plotting.spec import WIDE
+from llama_c4.report.plotting.spec import WIDE_LAYOUT
 from llama_c4.results.dynamics_records import load_dynamics
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from llama_c4.studies.recipes import recipes
@@ -141,7 +141,7 @@ def test_nanogpt_dynamics_reach_the_figures() -> None:
     (folder / "posthoc_curvature/step_000002.json").write_text('{"step": 2, "sharp/lambda_max": 70.0}')
     run = load_dynamics(read_run(folder))
     plots = [plot for plot in select_plots([run]) if plot.is_optional]
-    assert {plot.name: [(c.x.tolist(), c.y.tolist()) for _, c in plot.curves(run)] for plot in plots} == {
+    assert {plot.name: [(c.x.tolist(), c.y.tolist()) for _, c in plot.extract_curves(run)] for plot in plots} == {
         "noise_scale": [([80], [5])],
         "line_probe": [([-0.5, 0, 1], [1, 0, -0.5])],
         "eigenvalues": [([80, 160], [60, 70])],
@@ -161,7 +161,7 @@ def test_the_docs_list_every_renamed_statistic() -> None:
     documented: dict[str, str] = {}
     for line in page.split("### Names of the published run")[1].split("\n\n")[2].splitlines():
         documented |= zip(*(re.findall("`([^`]+)`", cell) for cell in line.split("|")[1:3]), strict=False)
-    assert NAMES.items() <= documented.items()
+    assert METRIC_NAMES.items() <= documented.items()
 
 
 def test_tiny_llm_event_names_the_loss_and_steps_count_finished_updates() -> None:
@@ -240,7 +240,7 @@ def test_published_throughput_does_not_enter_forecasts() -> None:
 def test_very_different_budgets_share_a_logarithmic_x_axis(batch_tokens: int, is_log: bool) -> None:
     for size in (1, batch_tokens):
         write_folder(f"runs/{size}", GENERIC_ROWS, config={"batch_tokens": size, "max_steps": 10})
-    assert ("log scale" in render_svg(PLOTS[0], scan(Path("runs")), WIDE)) == is_log
+    assert ("log scale" in render_svg(PLOTS[0], scan(Path("runs")), WIDE_LAYOUT)) == is_log
 
 
 def test_spellings_of_a_number_are_one_setting() -> None:

@@ -216,14 +216,14 @@ def test_write_error_leaves_all_files_intact(obstacle: str, report_exists: bool,
     if report_exists:
         out.write_text("old")
     earlier = read_files(out.parent)
-    with pytest.raises(TrainingError, match=r"r\.html: .*--out"):
+    with pytest.raises(TrainingError, match=r"r\.html cannot be written.*--out"):
         write_report([write_run(tmp_path, "run")], out)
     assert read_files(out.parent) == earlier
 
 
 def test_folder_without_runs_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
-    with pytest.raises(CheckpointError, match="empty: no run folder"):
+    with pytest.raises(CheckpointError, match="empty contains no run folder"):
         write_report([tmp_path / "empty"], tmp_path / "r.html")
     with pytest.raises(CheckpointError, match="needs at least one run folder"):
         write_report([], tmp_path / "r.html")

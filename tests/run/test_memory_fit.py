@@ -13,9 +13,9 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.run import memory_fit
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.run.memory_fit import (
-    BATCH_WORKERS,
+    BATCH_WORKERS_KEY,
     EVALUATION_BATCH,
-    MICRO_BATCH,
+    MICRO_BATCH_KEY,
     check_memory,
     choose_memory_settings,
     fit_to_memory,
@@ -36,10 +36,10 @@ def _eight_gigabytes(monkeypatch: pytest.MonkeyPatch) -> None:
     ("overrides", "precision", "expected"),
     [
         ("experiment=demo", "float32", {}),
-        ("model=20m", "bfloat16", {MICRO_BATCH: 64}),
-        ("model=20m", "float32", {MICRO_BATCH: 32}),
-        ("training.micro_batch_size=100 runtime.fit_micro_batch=true", "bfloat16", {MICRO_BATCH: 64}),
-        ("topology=packed4_awc", "bfloat16", {BATCH_WORKERS: False}),
+        ("model=20m", "bfloat16", {MICRO_BATCH_KEY: 64}),
+        ("model=20m", "float32", {MICRO_BATCH_KEY: 32}),
+        ("training.micro_batch_size=100 runtime.fit_micro_batch=true", "bfloat16", {MICRO_BATCH_KEY: 64}),
+        ("topology=packed4_awc", "bfloat16", {BATCH_WORKERS_KEY: False}),
         ("training.micro_batch_size=8", "bfloat16", {EVALUATION_BATCH: 16}),  # selects the plain loss
     ],
 )
@@ -50,7 +50,7 @@ def test_open_settings_are_fitted_and_logged(overrides: str, precision: str, exp
     check_memory(fitted, runtime)
     assert run_folder(fitted) == run_folder(config)
     assert all(key in runtime.notes[0] for key in expected)
-    assert runtime.batch_workers == (BATCH_WORKERS not in expected)
+    assert runtime.batch_workers == (BATCH_WORKERS_KEY not in expected)
     assert compose_config(to_overrides(fitted)).runtime == fitted.runtime
 
 

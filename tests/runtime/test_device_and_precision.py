@@ -19,7 +19,7 @@ from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
 from llama_c4.runtime.distributed import Ranks
 from llama_c4.runtime.environment_record import describe_environment
-from llama_c4.runtime.process_state import library_call
+from llama_c4.runtime.process_state import restore_process_state
 from tests.tiny_training import tiny_runtime
 
 
@@ -187,7 +187,7 @@ def test_git_state_is_known_only_in_a_checkout(tmp_path: Path) -> None:
 
 def test_a_second_deterministic_library_call_is_accepted_after_cuda_started(monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(2):
-        with library_call():
+        with restore_process_state():
             build_runtime(config(deterministic=True))
         assert CUBLAS_WORKSPACE not in os.environ
         monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from llama_c4.runtime.stop_signals import SIGNALS, StopRequest
+from llama_c4.runtime.stop_signals import STOP_SIGNALS, StopRequest
 
 
 @pytest.fixture(autouse=True)
 def _handlers_as_before() -> Iterator[None]:
     """Restore the signal handlers: subprocesses of later tests would inherit ignored signals."""
-    previous = {number: signal.getsignal(number) for number in SIGNALS}
+    previous = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     yield
     for number, handler in previous.items():
         signal.signal(number, handler)

@@ -7,11 +7,11 @@ import os
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.torchrun_env import VARIABLES, RankInfo, override_environment, read_rank_info
+from llama_c4.runtime.torchrun_env import TORCHRUN_ENV_VARS, RankInfo, override_environment, read_rank_info
 
 
 def set_variables(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:
-    for name, value in zip(VARIABLES, (*values, "127.0.0.1", "29500"), strict=True):
+    for name, value in zip(TORCHRUN_ENV_VARS, (*values, "127.0.0.1", "29500"), strict=True):
         monkeypatch.setenv(name, value)
 
 

@@ -123,7 +123,7 @@ def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.004, seeds=(1, 2, 3), worse=0.02)
     output = run_compare(capsys, tmp_path)
-    assert output.startswith("lr=0.004 vs. lr=0.002, full validation split\n")
+    assert output.startswith("lr=0.004 vs. lr=0.002, whole validation split\n")
     assert "3 (seeds 1 2 3): same initial weights, same data settings\n" in output
     assert "lr=0.004 is significantly worse" in output
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.llama import Llama, build_model
 
 Weights = dict[str, Tensor]
@@ -54,10 +54,10 @@ class Worker:
 
     def gradient(self, tokens: Tensor, targets: Tensor) -> Weights:
         """Compute the clipped gradient of the worker's mean loss."""
-        num_targets = int((targets != IGNORED).sum())
+        num_targets = int((targets != IGNORE_INDEX).sum())
         log_p = self.model(tokens).log_softmax(-1)
         picked = log_p.gather(-1, targets.clamp(min=0)[..., None])[..., 0]
-        loss = -(picked * (targets != IGNORED)).sum() / num_targets
+        loss = -(picked * (targets != IGNORE_INDEX)).sum() / num_targets
         names, params = zip(*self.model.named_parameters(), strict=True)
         gradients = dict(zip(names, torch.autograd.grad(loss, params), strict=True))
         self.loss = float(loss.detach())

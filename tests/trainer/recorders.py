@@ -69,7 +69,7 @@ class Recorder:
 class EpochProbe:
     """Probe that reports only the update number, at epoch ends."""
 
-    def due(self, update: Update) -> bool:
+    def should_measure(self, update: Update) -> bool:
         return update.ends_epoch
 
     def measure(self, engine: Engine, progress: Progress) -> Record:

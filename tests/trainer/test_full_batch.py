@@ -87,10 +87,10 @@ class RecordingObserver:
         self.seen: dict[tuple[int, int], tuple[list[Tensor], float, int]] = {}
         self.means: list[Sequence[Tensor]] = []
 
-    def wants(self, update: Update) -> bool:
+    def should_observe(self, update: Update) -> bool:
         return update.index != 1
 
-    def micro_batch(
+    def after_micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         assert (update.index, index) not in self.seen

@@ -45,7 +45,7 @@ def test_the_error_is_within_its_bound(name: str, of_terms: float, of_sum: float
     """Bounds in units of 2^-24: n·Σ|g| for a plain float32 sum of n terms, 2·Σ|g| for Kahan, |Σg| if exact."""
     terms = gradients()
     for actual, true, size in zip(
-        summed(name, terms).total(), exact(terms), exact([[g.abs() for g in t] for t in terms]), strict=True
+        summed(name, terms).finalize(), exact(terms), exact([[g.abs() for g in t] for t in terms]), strict=True
     ):
         bound = 2**-24 * (of_terms * size + of_sum * true.abs())
         assert bool(((actual.double() - true).abs() <= bound).all())
@@ -54,7 +54,7 @@ def test_the_error_is_within_its_bound(name: str, of_terms: float, of_sum: float
 def test_a_plain_sum_depends_on_the_order_and_fixed_point_does_not() -> None:
     terms = gradients()
     for name, is_order_independent in (("float32", False), ("int64", True)):
-        forward, backward = (summed(name, order).total() for order in (terms, terms[::-1]))
+        forward, backward = (summed(name, order).finalize() for order in (terms, terms[::-1]))
         assert all(torch.equal(a, b) for a, b in zip(forward, backward, strict=True)) is is_order_independent
 
 
@@ -72,8 +72,8 @@ def test_recalibrated_exponents_are_independent_of_order() -> None:
     terms = gradients(50)
     forward, backward = summed("int64", terms), summed("int64", terms[::-1])
     before = forward.calibration
-    forward.total()
-    backward.total()
+    forward.finalize()
+    backward.finalize()
     assert forward.calibration == backward.calibration != before
 
 
@@ -82,11 +82,11 @@ def test_fixed_point_rejects_overflow_and_propagates_nan() -> None:
     growing = summed("int64", terms)
     growing.add([4 * FixedPointSum.GROWTH * g for g in terms[0]])
     with pytest.raises(TrainingError, match=r"trainer\.accumulator=int64.* 1024 .*trainer\.accumulator=float64"):
-        growing.total()
+        growing.finalize()
     for non_finite in (float("nan"), float("inf")):
         broken = summed("int64", terms)
         broken.add([torch.full_like(p, non_finite) for p in PARAMETERS])
-        assert all(bool(total.isnan().all()) for total in broken.total())
+        assert all(bool(total.isnan().all()) for total in broken.finalize())
 
 
 @pytest.mark.parametrize("name", ACCUMULATORS)
@@ -99,6 +99,6 @@ def test_resumed_sum_is_bitwise_exact(name: str) -> None:
     second.load_state_dict(saved)
     for term in terms[7:]:
         second.add(term)
-    assert all(torch.equal(a, b) for a, b in zip(second.total(), expected.total(), strict=True))
+    assert all(torch.equal(a, b) for a, b in zip(second.finalize(), expected.finalize(), strict=True))
     second.clear()
-    assert not any(total.any() for total in second.total())
+    assert not any(total.any() for total in second.finalize())

@@ -25,10 +25,10 @@ class Observer:
         self.after: dict[int, dict[str, Tensor]] = {}
         self.gradients: dict[int, Sequence[Tensor]] = {}
 
-    def wants(self, update: Update) -> bool:
+    def should_observe(self, update: Update) -> bool:
         return update.index % 2 == 1
 
-    def micro_batch(
+    def after_micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         raise AssertionError("the synchronous engine has no per-micro-batch gradients")

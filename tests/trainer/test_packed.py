@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.packed import PackedEngine
 from tests.compiler import needs_compiler
@@ -337,7 +337,7 @@ def test_worker_without_targets_is_reported() -> None:
     engine = packed_engine(packed_llama(2), packed_config("identity", 2))
     batch = packed_batch(0, 4, 2)
     targets = batch.targets.clone()
-    targets[1] = IGNORED
+    targets[1] = IGNORE_INDEX
     engine.accumulate(Batch(batch.tokens, targets, 8), update_at(0, 4))
     with pytest.raises(TrainingError, match=r"no targets .*worker 1"):
         engine.apply(0.01, update_at(0, 4))

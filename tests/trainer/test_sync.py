@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.data.batch import IGNORED, Batch
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.trainer.checks import RanksOutOfSync
@@ -44,7 +44,7 @@ def one_update(
 def exact_gradient(model: TinyModel, batch: Batch) -> tuple[float, dict[str, Tensor]]:
     """Compute the mean loss and its gradient over the whole batch in one pass."""
     log_p = model(batch.tokens).log_softmax(-1)
-    is_target = batch.targets != IGNORED
+    is_target = batch.targets != IGNORE_INDEX
     picked = log_p.gather(-1, batch.targets.clamp(min=0)[..., None])[..., 0]
     loss = -(picked * is_target).sum() / is_target.sum()
     names, params = zip(*model.named_parameters(), strict=True)
@@ -76,7 +76,7 @@ def test_update_is_independent_of_micro_batch_split(split: int, ignored: float) 
 
 def test_empty_micro_batch_adds_nothing_and_empty_update_is_an_error() -> None:
     engine, update = tiny_engine(), PLAN.update(2)
-    tokens, nothing = torch.zeros(1, 4, dtype=torch.int64), torch.full((1, 4), IGNORED)
+    tokens, nothing = torch.zeros(1, 4, dtype=torch.int64), torch.full((1, 4), IGNORE_INDEX)
     engine.accumulate(Batch(tokens, nothing, 0), update)
     with pytest.raises(TrainingError, match="update 3 has no targets"):
         engine.apply(0.01, update)

@@ -16,7 +16,7 @@ from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import find_leaf
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 
-MANIFEST = "manifest.json"
+MANIFEST_FILE = "manifest.json"
 SOURCE_PATHS_FILE = "places.json"
 SOURCE_PATH_KEYS = ("data.files", "data.validation_files", "data.tokenizer")
 """Settings that hold paths on the machine that prepared the cache."""
@@ -40,7 +40,7 @@ def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict
     """
     try:
         folder = Path(get_dotted(tree, "data.cache_dir"))
-        mtime_ns = (folder / MANIFEST).stat().st_mtime_ns
+        mtime_ns = (folder / MANIFEST_FILE).stat().st_mtime_ns
         settings = _read_settings(folder, mtime_ns)
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return {}
@@ -60,7 +60,7 @@ def _is_local_path(key: str, value: Any) -> bool:
 
 @lru_cache(maxsize=8)
 def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
-    manifest = json.loads((folder / MANIFEST).read_bytes())
+    manifest = json.loads((folder / MANIFEST_FILE).read_bytes())
     source, shuffle, tokenizer = dict(manifest["source"]), manifest["shuffle"], manifest["tokenizer"]
     kind = source.pop("kind")
     data = {"name": kind, "shard_tokens": manifest["shard_tokens"], **source}

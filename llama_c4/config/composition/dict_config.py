@@ -21,13 +21,13 @@ from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.composition.hydra_files import read_package
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
-from llama_c4.config.conf_files import CONTROL, conf_dir, group_choices, sweeps_dir
+from llama_c4.config.conf_files import CONTROL_GROUP, conf_dir, group_choices, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, list_keys_to_unset
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, list_keys_to_unset
 from llama_c4.config.validation.validate import TreeValidator
 from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger
@@ -75,7 +75,11 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
         config.data = data | changed_data
         return convert_dict_config(config)
     is_archive = tree["dynamics"].get("gradients") is not None  # no other choice of `dynamics` stores gradients
-    choices = {CONTROL: "NAME", "dynamics": "archive" if is_archive else "", **(hydra.runtime.choices if hydra else {})}
+    choices = {
+        CONTROL_GROUP: "NAME",
+        "dynamics": "archive" if is_archive else "",
+        **(hydra.runtime.choices if hydra else {}),
+    }
     errors = apply_presets(config, tree, explicit, choices)
     errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
     return TreeValidator(
@@ -99,7 +103,7 @@ def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explici
             if default in values and default not in explicit:
                 logger.warning(f"{key}={values[key]} replaces {default}={values.pop(default)}")
                 OmegaConf.update(config, default, None)
-    for quantity, keys in ALTERNATIVES.items():
+    for quantity, keys in EXCLUSIVE_KEYS.items():
         if len(given := [f"{key}={values[key]}" for key in keys if key in values]) > 1:
             raise ConfigError(f"{' and '.join(given)} each set {quantity}. Set all but one to null.")
 

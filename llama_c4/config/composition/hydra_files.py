@@ -24,7 +24,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
-from llama_c4.config.conf_files import LAUNCH, conf_dir, find_choice_file, group_choices, is_choice, sweeps_dir
+from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir, find_choice_file, group_choices, is_choice, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_sections
@@ -103,7 +103,7 @@ class YamlFolder(ConfigSource):
     def list(self, config_path: str, results_filter: ObjectType | None) -> Names:
         """List groups and choices, except those whose names start with an underscore."""
         paths = sorted((Path(self.path) / config_path).iterdir())
-        not_groups = (Path(self.path) / LAUNCH, sweeps_dir() / "wandb")
+        not_groups = (Path(self.path) / LAUNCH_KEY, sweeps_dir() / "wandb")
         groups = [path.name for path in paths if path.is_dir() and path not in not_groups and path.name[0] not in "_."]
         choices = [path.stem for path in paths if is_choice(path)]
         return (results_filter != ObjectType.CONFIG) * groups + (results_filter != ObjectType.GROUP) * choices

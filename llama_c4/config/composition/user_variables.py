@@ -10,12 +10,12 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_compose import Composition
-from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import get_fields, leaves
 from llama_c4.config.overrides.aliases import ALIASES
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.validate import FOREIGN_KEY_HINTS, FREE_FORM
+from llama_c4.config.validation.validate import UNKNOWN_KEY_HINTS, VARS_KEY
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -23,7 +23,7 @@ logger = get_logger(__name__)
 
 def list_extra_nodes(config: DictConfig) -> list[str]:
     """List the top-level keys that this package does not define."""
-    built_in = {*get_fields(RunConfig), "hydra", "preset", CONTROL, LAUNCH, WIDEN, FREE_FORM}
+    built_in = {*get_fields(RunConfig), "hydra", "preset", CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, VARS_KEY}
     return [str(name) for name in config if name not in built_in]
 
 
@@ -91,7 +91,7 @@ def resembles_section(name: str) -> bool:
 
 
 def _resembles_setting(name: str) -> bool:
-    reserved = {*FOREIGN_KEY_HINTS, *ALIASES, *group_choices(), *(key.rpartition(".")[2] for key in leaves())}
+    reserved = {*UNKNOWN_KEY_HINTS, *ALIASES, *group_choices(), *(key.rpartition(".")[2] for key in leaves())}
     return name in reserved or resembles_section(name)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.composition.search_path import CONFIG_DIR
-from llama_c4.config.conf_files import CONTROL, group_choices, list_choices, sweeps_dir
+from llama_c4.config.conf_files import CONTROL_GROUP, group_choices, list_choices, sweeps_dir
 from llama_c4.config.fields import get_fields, get_sections, get_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
@@ -92,7 +92,7 @@ def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Pa
 def _suggest_entry(group: str, choice: str, file_group: str, folders: Sequence[Path], template: str) -> str:
     if error := explain_choice(Override(choice, group, choice), folders):
         return error
-    if group in ("sweep", CONTROL) and group != file_group:
+    if group in ("sweep", CONTROL_GROUP) and group != file_group:
         return f"a file cannot select this group. Pass {group}={choice} on the command line."
     return f"write `{template.format(choice if group == file_group else f'override /{group}: {choice}')}`"
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from difflib import get_close_matches
 
-from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
 from llama_c4.config.fields import get_nullable_sections, get_sections, is_text_key, leaves, to_schema_key
 from llama_c4.config.formatting import find_confusable_characters, reveal_confusable_characters
 
@@ -63,15 +63,15 @@ def _suggest_full_override(argument: str) -> str:
 def explain_unassignable(key: str) -> str | None:
     """Explain why a key cannot be overridden, or return None. Unknown keys are left to schema validation."""
     root, _, name = key.partition(".")
-    if root == LAUNCH:
+    if root == LAUNCH_KEY:
         return "launch.* applies only to sweeps. Add -m hydra/launcher=submitit_slurm, or remove the override."
-    if root == WIDEN:
+    if root == WIDEN_KEY:
         return "applies only to sweeps. Add -m, or remove the override."
     if root == "preset":
         settings = [PRESET_KEYS[name]] if name in PRESET_KEYS else PRESET_KEYS.values()
         return f"preset holds the defaults of a model size or topology. Set {' or '.join(settings)} instead."
-    if root == CONTROL:
-        return f"a control's settings come from its file. Select {CONTROL}=NAME."
+    if root == CONTROL_GROUP:
+        return f"a control's settings come from its file. Select {CONTROL_GROUP}=NAME."
     if key in get_sections().keys() - get_nullable_sections():
         return f"{key} is a section. Set its keys: {', '.join(k for k in leaves() if k.startswith(f'{key}.'))}"
     leaf = next((k for k in leaves() if key.startswith(f"{k}.") and k != to_schema_key(key)), None)

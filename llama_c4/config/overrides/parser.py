@@ -20,7 +20,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
-from llama_c4.config.conf_files import LAUNCH, group_choices
+from llama_c4.config.conf_files import LAUNCH_KEY, group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import coerce_value, get_nullable_sections, get_sections, is_text_key, is_text_list, leaves
 from llama_c4.config.formatting import to_hydra_value
@@ -176,7 +176,7 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     if not key or (prefix != "~" and not equals) or text.endswith("\r"):
         raise ConfigError(explain_syntax(text, key, ValueError()))
 
-    group_dirs = [folder / key for folder in folders if re.fullmatch(r"[\w-]{1,200}", key) and key != LAUNCH]
+    group_dirs = [folder / key for folder in folders if re.fullmatch(r"[\w-]{1,200}", key) and key != LAUNCH_KEY]
     if not any(path.stem == value for group_dir in group_dirs for path in group_dir.glob("*.yaml")):
         key = resolve_alias(key)
     is_built_in = key in group_choices() or bool(_HYDRA_GROUP.fullmatch(key))

@@ -8,7 +8,7 @@ from typing import Any
 
 from llama_c4.config.schema import RunConfig
 
-ALTERNATIVES = {
+EXCLUSIVE_KEYS = {
     "the budget": ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates"),
     "the epoch length": ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "training.epoch_updates"),
     "the warm-up": ("lr_schedule.warmup_steps", "lr_schedule.warmup_fraction"),
@@ -30,7 +30,7 @@ def list_keys_to_unset(given: Mapping[str, Any]) -> list[str]:
     is_unversioned = isinstance(tokenizer, str) and not is_on_hub(tokenizer.strip("'\""))
     return [REVISION_KEY] * (is_unversioned and REVISION_KEY not in given) + [
         key
-        for keys in ALTERNATIVES.values()
+        for keys in EXCLUSIVE_KEYS.values()
         if any(given.get(key) is not None for key in keys)
         for key in keys
         if key not in given
@@ -49,7 +49,7 @@ def is_local_tokenizer(tokenizer: str) -> bool:
 
 def check_exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
     """Yield an error for each quantity that is set by no key or by several."""
-    for quantity, keys in ALTERNATIVES.items():
+    for quantity, keys in EXCLUSIVE_KEYS.items():
         values = {key: attrgetter(key)(config) for key in keys}
         set_keys = [key for key in keys if values[key] is not None]
         if not set_keys:

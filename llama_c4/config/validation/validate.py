@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.conf_files import LAUNCH, conf_dir, group_choices
+from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir, group_choices
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
@@ -35,7 +35,7 @@ from llama_c4.config.validation.rules import check_rules
 from llama_c4.config.yaml_io import read_tree
 
 Tree = dict[str, Any]
-FREE_FORM = "vars"
+VARS_KEY = "vars"
 """The top-level node under which users may record arbitrary values, such as notes."""
 
 _DTYPE_HINT = (
@@ -48,7 +48,7 @@ _EPOCHS_HINT = (
     f"{_LENGTH_HINT} data.passes limits the passes over the data. An epoch here is the interval between validations, "
     "set by training.epoch_tokens."
 )
-FOREIGN_KEY_HINTS = {
+UNKNOWN_KEY_HINTS = {
     "betas": "Use optim.beta1 and optim.beta2.",
     "learning_rate": "Use optim.lr.",
     "max_norm": "Use optim.grad_clip.",
@@ -203,14 +203,14 @@ class TreeValidator:
             )
         if resolve_alias(key) != key:
             return f"{text}: aliases work only on the command line. In files, write {resolve_alias(key)}."
-        if hint := FOREIGN_KEY_HINTS.get(key.rsplit(".", 1)[-1]):
+        if hint := UNKNOWN_KEY_HINTS.get(key.rsplit(".", 1)[-1]):
             return f"{text}: unknown setting. {hint}"
-        is_launcher_key = key in read_tree(conf_dir() / LAUNCH / "slurm.yaml")
+        is_launcher_key = key in read_tree(conf_dir() / LAUNCH_KEY / "slurm.yaml")
         if similar := f"hydra.launcher.{key}" if is_launcher_key else suggest_keys(key):
             return f"{text}: unknown setting; did you mean {similar}?"
         if group in get_fields(RunConfig):
             return f"{text}: unknown setting. Remove it."
-        return f"{text}: unknown setting. Remove it, or rename it to {FREE_FORM}.{key} to record it with the run."
+        return f"{text}: unknown setting. Remove it, or rename it to {VARS_KEY}.{key} to record it with the run."
 
     def _explain_invalid_value(self, leaf: Leaf, value: Any, entry: int | None) -> str:
         raw, default = self.overrides.get(leaf.key), get_dotted(self.fallback, leaf.key)

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import FORMAT, VERSION, TokenCache
+from llama_c4.data.cache import CACHE_FORMAT, CACHE_VERSION, TokenCache
 from llama_c4.data.cache_match import compare_settings, has_enough_tokens, reject_differences
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
@@ -37,8 +37,8 @@ class MarkovPreparation:
         working_folder.resume({"settings": self._settings}, base=None)
         return {
             **self._settings,
-            "format": FORMAT,
-            "version": VERSION,
+            "format": CACHE_FORMAT,
+            "version": CACHE_VERSION,
             "eos_id": None,
             "tokenizer": None,
             "entropy_floor": self._chain.entropy_rate,

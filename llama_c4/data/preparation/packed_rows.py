@@ -18,7 +18,7 @@ import numpy as np
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig, TokenFilesConfig
-from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache, Tokens, TokenSplit
+from llama_c4.data.cache import CACHE_FORMAT, CACHE_TOKENIZER_FILE, CACHE_VERSION, TokenCache, Tokens, TokenSplit
 from llama_c4.data.cache_match import compare_files, compare_settings, has_enough_tokens, reject_differences
 from llama_c4.data.preparation.partial_cache import TEXT_CACHE_FOLDER, WorkingFolder, claim_working_folder
 from llama_c4.data.preparation.progress import PreparationDisplay
@@ -86,8 +86,8 @@ class TokenFilesPreparation:
         return {
             **settings,
             **(build_row_settings(self._data, context_length=self._context_length) if is_packed else {}),
-            "format": FORMAT,
-            "version": VERSION,
+            "format": CACHE_FORMAT,
+            "version": CACHE_VERSION,
             "eos_id": self._data.document_begin,
             "tokenizer": None,
             "entropy_floor": None,
@@ -163,7 +163,7 @@ class PackedTextPreparation:
             )
             train = self._pack(working_folder, text_cache)
         with translate_write_errors(working_folder.path):
-            for name in (TOKENIZER, *(shard.path.name for shard in text_cache.validation.shards)):
+            for name in (CACHE_TOKENIZER_FILE, *(shard.path.name for shard in text_cache.validation.shards)):
                 shutil.copyfile(text_cache.path / name, working_folder.path / name)
         packing = {"read": text_cache.train.num_tokens, "kept": train["tokens"]}
         working_folder.write_provenance({**read_provenance(text_cache.path), "packing": packing})

@@ -13,9 +13,16 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import MANIFEST, TOKENIZER, Shard, TokenCache, compute_manifest_identity, get_partial_path
+from llama_c4.data.cache import (
+    CACHE_TOKENIZER_FILE,
+    MANIFEST_FILE,
+    Shard,
+    TokenCache,
+    compute_manifest_identity,
+    get_partial_path,
+)
 from llama_c4.data.preparation.shards import FullShards, translate_write_errors
-from llama_c4.data.provenance import PROVENANCE
+from llama_c4.data.provenance import PROVENANCE_FILE
 from llama_c4.data.split_overlap import Overlap, measure_overlap
 from llama_c4.runtime.atomic_io import atomic_write, format_strict_json, move, sync_folder
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock
@@ -75,7 +82,7 @@ class WorkingFolder:
 
     def save_tokenizer(self, content: bytes, record: dict[str, Any]) -> None:
         """Save a copy of the tokenizer for the cache."""
-        _write(self.path / TOKENIZER, content)
+        _write(self.path / CACHE_TOKENIZER_FILE, content)
         self._save({**self._journal, "tokenizer": record})
 
     @property
@@ -106,7 +113,7 @@ class WorkingFolder:
 
     def write_provenance(self, record: dict[str, Any]) -> None:
         """Write the `provenance.json` that is published with the cache."""
-        _write_json(self.path / PROVENANCE, record)
+        _write_json(self.path / PROVENANCE_FILE, record)
 
     def measure_overlap(self, splits: dict[str, Any], separator: int | None) -> Overlap:
         """Count duplicates between the finished splits, given their manifest records."""
@@ -126,12 +133,12 @@ class WorkingFolder:
         """
         manifest = {**manifest, "identity": compute_manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
-        self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL_FILE})
+        self._clear(keep={*shards, CACHE_TOKENIZER_FILE, PROVENANCE_FILE, _JOURNAL_FILE})
         with translate_write_errors(self._cache_path):
-            if (self._cache_path / MANIFEST).exists():
+            if (self._cache_path / MANIFEST_FILE).exists():
                 self._move_into_cache(shards, manifest)
             else:
-                _write_json(self.path / MANIFEST, manifest)
+                _write_json(self.path / MANIFEST_FILE, manifest)
                 move(self.path, self._cache_path)
                 for name in (_JOURNAL_FILE, LOCK_FILE):
                     (self._cache_path / name).unlink(missing_ok=True)
@@ -156,11 +163,11 @@ class WorkingFolder:
         """Extend the cache without modifying any shard that the old manifest lists, so that running jobs are
         unaffected.
         """
-        for name in (*shards, PROVENANCE):
+        for name in (*shards, PROVENANCE_FILE):
             if (self.path / name).exists():
                 (self.path / name).rename(self._cache_path / name)
         sync_folder(self._cache_path)
-        _write_json(self._cache_path / MANIFEST, manifest)
+        _write_json(self._cache_path / MANIFEST_FILE, manifest)
         self.discard()
 
     def _verify_shards(self) -> bool:

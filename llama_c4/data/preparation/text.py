@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, FilesConfig, HubConfig, TextConfig
-from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache
+from llama_c4.data.cache import CACHE_FORMAT, CACHE_TOKENIZER_FILE, CACHE_VERSION, TokenCache
 from llama_c4.data.cache_match import (
     check_tokenizer_file,
     compare_files,
@@ -86,7 +86,7 @@ class TextPreparation:
         request = {**settings, "tokenizer": self._describe_requested_tokenizer()}
         # Version 0.1.0 wrote journals without a file signature. Resume such a journal if it read the same documents.
         if not (working_folder.was_started_with(request) and self._matches_legacy_reading(source)):
-            request |= _file_signature(source)
+            request |= _compute_file_signature(source)
         if working_folder.resume(request, base=base.identity if base is not None else None):
             self._display.note(f"resuming preparation in {working_folder.path}")
         if isinstance(self._data, HubConfig) and self._data.revision is None:
@@ -112,8 +112,8 @@ class TextPreparation:
         self._record_provenance(working_folder, source, splits, tokenizer.eos_id)
         return {
             **settings,
-            "format": FORMAT,
-            "version": VERSION,
+            "format": CACHE_FORMAT,
+            "version": CACHE_VERSION,
             "eos_id": tokenizer.eos_id,
             "tokenizer": record,
             "entropy_floor": None,
@@ -141,9 +141,9 @@ class TextPreparation:
         Caches built by older versions recorded no file hashes. For those, only warn if a file is newer than the cache.
         """
         if not self._legacy:
-            return compare_files(cache, source.local_files)
+            return compare_files(cache, source.list_local_files)
         prepared_ns = min(shard.path.stat().st_mtime_ns for shard in cache.validation.shards)
-        paths = (file.path for split in SPLITS for file in source.local_files(split))
+        paths = (file.path for split in SPLITS for file in source.list_local_files(split))
         if newer_file := next((path for path in paths if path and path.stat().st_mtime_ns > prepared_ns), None):
             self._display.warn(
                 f"{newer_file} is newer than {cache.path}. If its text changed, prepare a new data.cache_dir."
@@ -160,7 +160,7 @@ class TextPreparation:
                 on it.
         """
         data, overlap = self._data, working_folder.measure_overlap(splits, eos_id)
-        is_new = not (Path(data.cache_dir) / TOKENIZER).exists()
+        is_new = not (Path(data.cache_dir) / CACHE_TOKENIZER_FILE).exists()
         if is_new and isinstance(data, FilesConfig | HubConfig) and overlap.share > data.max_duplicates:
             working_folder.reset()
             raise DataError(
@@ -172,7 +172,7 @@ class TextPreparation:
             record["skipped_files"] = source.selection.skipped_names()
         if isinstance(source, HubCorpus):
             record["dataset_files"] = {
-                name: source.file_records(name, text_bytes=None if split["complete"] else split["text_bytes"])
+                name: source.describe_files(name, text_bytes=None if split["complete"] else split["text_bytes"])
                 for name, split in splits.items()
             }
         working_folder.write_provenance(record)
@@ -241,7 +241,7 @@ class TextPreparation:
         return self._data.prepare_processes or count_usable_cores()
 
 
-def _file_signature(source: DocumentSource) -> dict[str, str]:
+def _compute_file_signature(source: DocumentSource) -> dict[str, str]:
     """Hash the list of validation files, so that a resumed preparation notices if they have changed.
 
     The validation split is finished first and is not read again on resume.
@@ -254,7 +254,7 @@ def _file_signature(source: DocumentSource) -> dict[str, str]:
             (file.name, file.num_bytes if has_validation_files else None) for file in source.files("validation") or []
         ]
     elif isinstance(source, HubCorpus) and source.folder is not None:
-        files = [*source.file_records("validation", text_bytes=0)]
+        files = [*source.describe_files("validation", text_bytes=0)]
     else:
         return {}
     return {"validation_files": hashlib.sha256(repr(files).encode()).hexdigest()}

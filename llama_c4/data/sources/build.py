@@ -19,7 +19,7 @@ from llama_c4.config.schema import (
     TokenFilesConfig,
 )
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
-from llama_c4.data.cache import DTYPE
+from llama_c4.data.cache import TOKEN_DTYPE
 from llama_c4.data.sources.c4_files import find_c4_files
 from llama_c4.data.sources.custom import CustomCorpus
 from llama_c4.data.sources.documents import DocumentSource, ReadProgress
@@ -120,7 +120,7 @@ def build_empty_split_error(data: TextConfig, split: str) -> DataError:
 def build_text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a text cache's tokens, apart from the tokenizer and the files."""
     return {
-        "dtype": DTYPE,
+        "dtype": TOKEN_DTYPE,
         "source": source.settings() | _select_optional_settings(data),
         "shuffle": {"documents": data.shuffle_documents, "seed": data.shuffle_seed},
         "shard_tokens": data.shard_tokens,
@@ -148,7 +148,7 @@ def build_row_settings(data: TextConfig | TokenFilesConfig, *, context_length: i
 def build_token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a token-file cache's tokens, apart from the files."""
     return {
-        "dtype": DTYPE,
+        "dtype": TOKEN_DTYPE,
         "source": {"kind": data.name, "document_begin": data.document_begin, **_select_optional_settings(data)},
         "shuffle": None,
         "shard_tokens": data.shard_tokens,
@@ -166,7 +166,7 @@ def build_markov_settings(data: MarkovConfig, *, vocab_size: int) -> dict[str, A
         "validation_tokens": data.validation_tokens,
     }
     return {
-        "dtype": DTYPE,
+        "dtype": TOKEN_DTYPE,
         "source": source,
         "shuffle": None,
         "shard_tokens": data.shard_tokens,

@@ -73,7 +73,7 @@ class HubCorpus:
             selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
         return selection
 
-    def local_files(self, split: str) -> list[SourceFile]:
+    def list_local_files(self, split: str) -> list[SourceFile]:
         """List the files of a split of a local dataset, with names relative to its folder."""
         paths = [Path(file) for file in self.selection.files(split)]
         return [
@@ -82,7 +82,7 @@ class HubCorpus:
             if path.is_file()
         ]
 
-    def file_records(self, split: str, *, text_bytes: int | None) -> list[dict[str, Any]]:
+    def describe_files(self, split: str, *, text_bytes: int | None) -> list[dict[str, Any]]:
         """Describe the files of a split for `provenance.json`.
 
         Args:
@@ -93,7 +93,7 @@ class HubCorpus:
         if self.folder is None:
             return [{"name": name} for name in compute_relative_names(self.selection.files(split)).values()]
         records, offset = list[dict[str, Any]](), 0
-        for file in self.local_files(split):
+        for file in self.list_local_files(split):
             digest = None
             if text_bytes is None or offset < _MIN_HASHED_BYTES + 4 * text_bytes:
                 with translate_read_errors(file.name), (self.folder / file.name).open("rb") as content:

@@ -16,7 +16,7 @@ _SPLIT_KEYWORDS = {
     **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
 }
-AMBIGUOUS = "ambiguous name"
+AMBIGUOUS_NAME = "ambiguous name"
 _DELIMITERS = re.compile(r"[-._ =0-9]+")
 
 
@@ -118,7 +118,7 @@ def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[F
     selection = FileSelection[File]()
     for file, split in splits.items():
         if split in ("validation", "test") and keywords_are_rare and file not in deliberate:
-            selection.skipped[file] = AMBIGUOUS  # Val_Kilmer.txt must not become the whole validation split
+            selection.skipped[file] = AMBIGUOUS_NAME  # Val_Kilmer.txt must not become the whole validation split
         elif split == "validation":
             selection.validation.append(file)
         elif split == "test":

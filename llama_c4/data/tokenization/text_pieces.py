@@ -22,7 +22,7 @@ FORCED_PIECE_LENGTH = 1 << 16
 WHITESPACE = "\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 """Unicode whitespace, for a character class. Python's own class also includes U+001C to U+001F."""
 
-_BOUNDARY = re.compile("[!-~](?= )")
+_BOUNDARY_PATTERN = re.compile("[!-~](?= )")
 _LOCAL_NORMALIZERS = {
     "BertNormalizer", "Lowercase", "NFC", "NFD", "NFKC", "NFKD", "Nmt", "Precompiled", "StripAccents",
 }  # fmt: skip
@@ -78,7 +78,7 @@ def find_boundary_pattern(settings: Mapping[str, Any]) -> re.Pattern[str] | None
         )
         and not any(map(_may_span_boundary, settings.get("added_tokens") or []))
     )
-    return _BOUNDARY if is_exact else None
+    return _BOUNDARY_PATTERN if is_exact else None
 
 
 def _flatten(component: Mapping[str, Any] | None, children_key: str) -> list[Mapping[str, Any]]:

@@ -13,7 +13,7 @@ import tokenizers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import TOKENIZER, Tokens
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, Tokens
 from llama_c4.data.tokenization.detokenize import stream_text
 from llama_c4.data.tokenization.document_encoder import AMBIGUOUS_EOS_HINT, DocumentEncoder, EncoderSettings
 from llama_c4.data.tokenization.tokenizer_json import (
@@ -155,7 +155,7 @@ def load_cached_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str 
     Raises:
         DataError: The file is missing or has a different fingerprint.
     """
-    file = folder / TOKENIZER
+    file = folder / CACHE_TOKENIZER_FILE
     fingerprint = compute_file_fingerprint(file, expected=record["fingerprint"])
     if fingerprint != record["fingerprint"]:
         problem = "is missing" if fingerprint is None else f"has sha256 {fingerprint}, expected {record['fingerprint']}"

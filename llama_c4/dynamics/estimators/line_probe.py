@@ -20,11 +20,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.data.batch import IGNORED
+from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.dynamics.flat_params import Partition
 from llama_c4.dynamics.objective import Objective, SplitHalf
 
-POINTS = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
+STEP_MULTIPLES = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
 """Step multiples a at which the loss is evaluated, in addition to 0."""
 
 TokenLosses = Callable[[Tensor, Tensor], Tensor]
@@ -133,7 +133,7 @@ def paired_errors(differences: np.ndarray, num_targets: np.ndarray) -> np.ndarra
 
 
 def probe_line(
-    objective: Objective, direction: Tensor, losses: TokenLosses, *, points: Sequence[float] = POINTS
+    objective: Objective, direction: Tensor, losses: TokenLosses, *, points: Sequence[float] = STEP_MULTIPLES
 ) -> Line:
     """Measure φ along a direction. The weights are perturbed in place and restored bit-exactly.
 
@@ -148,7 +148,7 @@ def probe_line(
         for a in points:
             move(direction, a)
             sums.append(_sum_sequence_losses(objective, losses))
-    counts = [(batch.targets != IGNORED).sum(dim=-1).flatten() for batch in objective.probe_set.batches]
+    counts = [(batch.targets != IGNORE_INDEX).sum(dim=-1).flatten() for batch in objective.probe_set.batches]
     baseline, *shifted = sums
     return Line(np.asarray(points, dtype=np.float64), np.stack(shifted) - baseline, torch.cat(counts).cpu().numpy())
 
@@ -159,7 +159,7 @@ def _sum_sequence_losses(objective: Objective, losses: TokenLosses) -> np.ndarra
     sums = []
     for batch in objective.probe_set.batches:
         token_losses = losses(batch.tokens, batch.targets).double()
-        sums.append(token_losses.masked_fill(batch.targets == IGNORED, 0).sum(dim=-1).flatten())
+        sums.append(token_losses.masked_fill(batch.targets == IGNORE_INDEX, 0).sum(dim=-1).flatten())
     return torch.cat(sums).cpu().numpy()
 
 

@@ -66,7 +66,7 @@ class SpectralDensity:
         """Estimate tr f(A) / D, the mean of f over all eigenvalues."""
         return Estimate.from_samples([float(weights @ function(nodes)) for nodes, weights in self.samples])
 
-    def smoothed(self, grid: Tensor, *, width: float) -> tuple[Tensor, Tensor]:
+    def smooth(self, grid: Tensor, *, width: float) -> tuple[Tensor, Tensor]:
         """Return the density on a grid and its standard error, using Gaussian kernels of standard deviation `width`."""
         curves = torch.stack(
             [_gaussian_density(grid[:, None] - nodes, width) @ weights for nodes, weights in self.samples]

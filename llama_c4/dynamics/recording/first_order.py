@@ -198,8 +198,8 @@ def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStat
             loss = context.model.loss_sum(batch.tokens, batch.targets)
             gradients = torch.autograd.grad(loss, objective.parameters)
         rows.add(index, gradients, loss, batch.num_targets, previous)
-        objective.add(total, gradients, divisor=objective.probe_set.num_targets)
-    micro_batches = rows.table()
+        objective.add(total, gradients, over=objective.probe_set.num_targets)
+    micro_batches = rows.compute_stats()
     assert micro_batches is not None
     return micro_batches, total
 

@@ -72,7 +72,7 @@ class MicroBatchRows:
         """Discard the rows before the next update."""
         self._rows = {}
 
-    def table(self) -> MicroBatchStats | None:
+    def compute_stats(self) -> MicroBatchStats | None:
         """Return the statistics of the whole update, or None if the engine reported no micro-batches.
 
         The table is empty if rows are missing because noise measurement was enabled mid-update.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-SearchState = dict[str, Any]
+ResumeState = dict[str, Any]
 """State from which an iterative computation resumes; empty before its first step."""
 
 
@@ -19,16 +19,16 @@ class PartialResult:
 
     def __init__(self) -> None:
         self._done = dict[str, dict[str, float]]()
-        self._name, self._state = "", SearchState()
+        self._name, self._state = "", ResumeState()
 
-    def get_or_compute(self, name: str, search: Callable[[SearchState], dict[str, float]]) -> dict[str, float]:
+    def get_or_compute(self, name: str, search: Callable[[ResumeState], dict[str, float]]) -> dict[str, float]:
         """Return the cached result of a search, running or resuming the search if it is unfinished."""
         if name not in self._done:
             self._done[name] = search(self.get_search_state(name))
             self._state = {}
         return self._done[name]
 
-    def get_search_state(self, name: str) -> SearchState:
+    def get_search_state(self, name: str) -> ResumeState:
         """Make the named search active and return its state. Any other search's state is discarded."""
         if name != self._name:
             self._name, self._state = name, {}

@@ -26,7 +26,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import DynamicsConfig
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, dot
-from llama_c4.dynamics.hvp_backends import HESSIANS, use_hvp_backend
+from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.dynamics.recording.context import Statistic, StatisticResult, UpdateContext
@@ -40,7 +40,7 @@ from llama_c4.dynamics.recording.first_order import (
     measure_singular_values,
 )
 from llama_c4.dynamics.recording.micro_batches import MicroBatchRows
-from llama_c4.dynamics.recording.partial_result import PartialResult, SearchState
+from llama_c4.dynamics.recording.partial_result import PartialResult, ResumeState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.dynamics.recording.second_order import (
     DENSITY_SAMPLES,
@@ -93,7 +93,7 @@ class RunContext:
     probe_set: Callable[[], ProbeSet]
     optimizer: torch.optim.Optimizer
     is_full_batch: bool
-    token_losses: Callable[[LanguageModel, SearchState], np.ndarray]
+    token_losses: Callable[[LanguageModel, ResumeState], np.ndarray]
     stop_requested: Callable[[], bool]
     pause_training_timer: Callable[[], AbstractContextManager[object]]
 
@@ -107,7 +107,7 @@ class DynamicsRecorder:
 
     def __init__(self, config: DynamicsConfig, model: LanguageModel, files: DynamicsFiles, run: RunContext) -> None:
         self._config, self._model, self._files, self._run = config, model, files, run
-        self.rows = 0
+        self.num_rows_written = 0
         self._parameters, self._layout = list(model.parameters()), FlatLayout.from_model(model)
         self._device = self._parameters[0].device
         self._snapshot: Snapshot | None = None
@@ -130,18 +130,19 @@ class DynamicsRecorder:
             log: Receives warnings and progress messages.
             show: Receives every new row.
         """
-        if (rows := self._files.truncate(progress.observed)) < self.rows:
+        if (rows := self._files.truncate(progress.observed)) < self.num_rows_written:
             log(
                 f"warning: {self._files.scalars} is missing measurements up to update {progress.observed} (found "
-                f"{rows} of {self.rows} rows). They will not be measured again. If you have a copy, prepend the "
+                f"{rows} of {self.num_rows_written} rows). They will not be measured again. "
+                f"If you have a copy, prepend the "
                 "missing rows after the run has finished."
             )
-        self.rows = max(self.rows, rows)  # older checkpoints do not store the row count
+        self.num_rows_written = max(self.num_rows_written, rows)  # older checkpoints do not store the row count
         self._progress, self._show, self._warn = MeasurementProgress(log), show, log
 
     # --- during an update ---------------------------------------------------------------------------------------------
 
-    def wants(self, update: Update) -> bool:
+    def should_observe(self, update: Update) -> bool:
         """Check whether to capture an update, which is necessary if this update or the next may be measured.
 
         Cosine similarities and secants compare a measured update with its predecessor.
@@ -159,7 +160,7 @@ class DynamicsRecorder:
             if name in events or is_due(getattr(self._config, name), number)
         ]
 
-    def micro_batch(
+    def after_micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         """Record a micro-batch gradient's norms and its alignment with the previous update's gradient."""
@@ -185,12 +186,12 @@ class DynamicsRecorder:
         assert snapshot is not None and snapshot.weights is not None
         with self._timed_overhead("copies"):
             snapshot.change = self._layout.flatten(self._parameters).sub_(snapshot.weights)
-        if not self.due(update):
+        if not self.should_measure(update):
             self._release(snapshot)
 
     # --- after an update ----------------------------------------------------------------------------------------------
 
-    def due(self, update: Update) -> bool:
+    def should_measure(self, update: Update) -> bool:
         """Check whether the update may need measuring. Events are only detected later, in `measure`."""
         return bool(self._list_possible_measurements(update.number))
 
@@ -266,7 +267,7 @@ class DynamicsRecorder:
             if failed:
                 row["failed"] = " ".join(failed)
             self._files.add_row(row)
-            self.rows += 1
+            self.num_rows_written += 1
         self._show(row)
 
     @contextmanager
@@ -292,7 +293,7 @@ class DynamicsRecorder:
         return UpdateContext(
             snapshot=snapshot,
             previous=self._previous,
-            micro_batches=self._micro_batch_rows.table(),
+            micro_batches=self._micro_batch_rows.compute_stats(),
             is_full_batch=self._run.is_full_batch,
             model=self._model,
             objective=Objective(self._model, self._run.probe_set()),
@@ -300,7 +301,7 @@ class DynamicsRecorder:
             noise=self._noise,
             context_length=self._model.config.context_length,
             before_hvp=self._before_hvp,
-            hessian=HESSIANS[self._config.hessian],
+            hessian=HVP_BACKENDS[self._config.hessian],
             partial_result=self._partial_result,
         )
 
@@ -371,7 +372,7 @@ class DynamicsRecorder:
         """
         self._files.sync()
         return {
-            "rows_written": self.rows,
+            "rows_written": self.num_rows_written,
             "seen": None if self._snapshot is None else self._snapshot.state_dict(),
             "earlier": None if self._previous is None else self._previous.state_dict(),
             "rows": self._micro_batch_rows.state_dict(),
@@ -391,7 +392,7 @@ class DynamicsRecorder:
         self._micro_batch_rows.load_state_dict(state["rows"], self._device)
         self._results = {name: StatisticResult.from_state(result) for name, result in state["found"].items()}
         # Older checkpoints lack "rows_written" and "unfinished".
-        self.rows = state.get("rows_written", 0)
+        self.num_rows_written = state.get("rows_written", 0)
         self._partial_result = (
             PartialResult.from_state(state["unfinished"]) if "unfinished" in state else PartialResult()
         )

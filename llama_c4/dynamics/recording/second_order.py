@@ -23,7 +23,7 @@ from llama_c4.dynamics.lanczos import extreme_eigenvalues
 from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
-from llama_c4.dynamics.recording.partial_result import SearchState
+from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
 
@@ -135,7 +135,7 @@ def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars
     return scalars, diagnostics
 
 
-def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
     extremes, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
     top, bottom = extremes.top[0], extremes.bottom[0]
     return {
@@ -149,7 +149,7 @@ def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, sta
     }
 
 
-def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
     """Measure the sharpness relative to the stability threshold. Returns {} if the threshold is unknown."""
     try:
         scale = compute_stability_scale(context.optimizer, objective.parameters)
@@ -170,7 +170,7 @@ def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, sta
     }
 
 
-def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
     """Measure the preconditioned sharpness if the parameters differ in learning rate or momentum.
 
     Otherwise `_relative` derives it from the relative sharpness, and this returns {}.
@@ -186,7 +186,7 @@ def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVe
     }
 
 
-def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
     """Measure the generalized sharpness under the optimizer's norm. Returns {} except for sign descent and Muon.
 
     Uses the gradient on the probe set, to match the Hessian.
@@ -218,7 +218,7 @@ def summarize_density(density: SpectralDensity) -> StatisticResult:
     width = KERNEL_WIDTH * span / max(len(sample_nodes) for sample_nodes, _ in density.samples)
     bounds = float(nodes.min()) - 3 * width, float(nodes.max()) + 3 * width
     grid = torch.linspace(*bounds, GRID_POINTS, dtype=torch.float64)
-    curve, error = density.smoothed(grid, width=width)
+    curve, error = density.smooth(grid, width=width)
     arrays = {"grid": grid, "density": curve} | ({"density_error": error} if len(density.samples) > 1 else {})
     scalars = {
         "spectrum/trace": mean.value * density.size,

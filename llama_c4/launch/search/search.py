@@ -43,7 +43,7 @@ from llama_c4.launch.settings.launcher_config import SelectedLauncher
 from llama_c4.launch.sweeps.cost_forecast import check_data
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.job import read_loss
-from llama_c4.run.hydra.settings import importable_launch_directory
+from llama_c4.run.hydra.settings import make_launch_directory_importable
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
 
@@ -140,7 +140,7 @@ class Search:
         )
 
     def _build_sweeper(self) -> Sweeper:
-        with initialize_hydra(read_overrides(self._space.fixed).folders), importable_launch_directory():
+        with initialize_hydra(read_overrides(self._space.fixed).folders), make_launch_directory_importable():
             context = HydraContext(config_loader=GlobalHydra.instance().config_loader(), callbacks=Callbacks())
             return Plugins.instance().instantiate_sweeper(
                 hydra_context=context, task_function=cast("Any", self), config=self._config

@@ -17,7 +17,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
-from llama_c4.run.hydra.settings import importable_launch_directory
+from llama_c4.run.hydra.settings import make_launch_directory_importable
 
 BASIC_SWEEPER = "hydra._internal.core_plugins.basic_sweeper.BasicSweeper"
 OPTUNA_SWEEPER = "hydra_plugins.hydra_optuna_sweeper.optuna_sweeper.OptunaSweeper"
@@ -83,7 +83,7 @@ def check_sweeper(config: DictConfig) -> None:
             )
         if function := settings.get("custom_search_space"):
             try:
-                with importable_launch_directory():
+                with make_launch_directory_importable():
                     pkgutil.resolve_name(function)
             except (ImportError, AttributeError, ValueError) as error:
                 errors.append(f"hydra.sweeper.custom_search_space={function}: expected MODULE.FUNCTION ({error}).")

@@ -11,7 +11,7 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.search_path import is_config_dir_arg, split_config_dirs
-from llama_c4.config.conf_files import LAUNCH, group_choices
+from llama_c4.config.conf_files import LAUNCH_KEY, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields
@@ -21,21 +21,21 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.launch.allocation import ANY_ARCHITECTURE
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.launcher_config import (
-    GROUP,
+    LAUNCHER_GROUP,
     SelectedLauncher,
     is_launcher_setting,
     parse_key,
     select_launcher,
 )
-from llama_c4.launch.settings.schema import LAUNCHER
+from llama_c4.launch.settings.schema import LAUNCHER_PREFIX
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
-LAUNCHER_HINT = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or a custom launcher file"
+LAUNCHER_HINT = f"Use {LAUNCHER_GROUP}=submitit_slurm, {LAUNCHER_GROUP}=submitit_local or a custom launcher file"
 _ENV_SET_KEY = "hydra.job.env_set"
 _SUPPORTED_PREFIXES = (
-    *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENV_SET_KEY, "hydra.job.env_copy"),
+    *("hydra.launcher", f"{LAUNCH_KEY}.", "hydra.mode", "hydra.job.name", _ENV_SET_KEY, "hydra.job.env_copy"),
     *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
     "hydra.job.override_dirname",
 )
@@ -58,20 +58,27 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
     custom_groups = list_custom_groups(overrides)
     for override in overrides:
         key = parse_key(override)
-        if (key == GROUP or override in custom_groups) and set(override) & set(",("):
+        if (key == LAUNCHER_GROUP or override in custom_groups) and set(override) & set(",("):
             errors.append(f"{override}: expected one launcher.")
-        elif key == GROUP or override in custom_groups or is_launcher_setting(override) or is_config_dir_arg(override):
+        elif (
+            key == LAUNCHER_GROUP
+            or override in custom_groups
+            or is_launcher_setting(override)
+            or is_config_dir_arg(override)
+        ):
             launcher_overrides.append(override)
         elif key.startswith(("hydra.", "hydra/")):
-            errors.append(f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER}*.")
+            errors.append(
+                f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER_PREFIX}*."
+            )
         else:
             other_overrides.append(override)
     if errors:
         raise ConfigError(*errors)
     if custom_groups:
         _reject_run_settings(split_config_dirs(overrides)[0], custom_groups)
-    if on is not None and GROUP not in map(parse_key, launcher_overrides):
-        launcher_overrides.append(f"{GROUP}={on}")
+    if on is not None and LAUNCHER_GROUP not in map(parse_key, launcher_overrides):
+        launcher_overrides.append(f"{LAUNCHER_GROUP}={on}")
     return launcher_overrides, other_overrides
 
 
@@ -103,9 +110,9 @@ def _reject_run_settings(config_dirs: Sequence[str], choices: Sequence[str]) -> 
 
 def check_backend(name: str | None, overrides: Sequence[str], on: str | None) -> str:
     """Return the launcher's name. Raises ConfigError if the launcher has no job queue or conflicts with `--on`."""
-    choice = next((override for override in reversed(overrides) if parse_key(override) == GROUP), None)
+    choice = next((override for override in reversed(overrides) if parse_key(override) == LAUNCHER_GROUP), None)
     if name is None or name not in CLUSTERS:
-        raise ConfigError(f"{choice or GROUP}: expected a launcher with a job queue. {LAUNCHER_HINT}.")
+        raise ConfigError(f"{choice or LAUNCHER_GROUP}: expected a launcher with a job queue. {LAUNCHER_HINT}.")
     if on not in (None, name):
         raise ConfigError(f"--on {on}: conflicts with {choice}, which runs jobs on {name}. Remove --on.")
     return name

@@ -20,16 +20,16 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.search_path import split_config_dirs
-from llama_c4.config.conf_files import LAUNCH, WIDEN, conf_dir
+from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.parser import quote_text, read_overrides
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.resources import ADDITIONAL_PARAMETERS, Layer, build_resources, merge_layers, read_layer
-from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig
 
-GROUP = "hydra/launcher"
+LAUNCHER_GROUP = "hydra/launcher"
 _SUBMITIT_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"
 LAUNCHER_BY_TARGET = {
     "hydra._internal.core_plugins.basic_launcher.BasicLauncher": "basic",
@@ -83,7 +83,9 @@ def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) 
     )
     for other in others:
         if other.name != first.name:
-            choices = " or ".join(sorted(f"{GROUP}={launcher.name or 'PLUGIN'}" for launcher in (first, other)))
+            choices = " or ".join(
+                sorted(f"{LAUNCHER_GROUP}={launcher.name or 'PLUGIN'}" for launcher in (first, other))
+            )
             raise ConfigError(f"The jobs' config files select different launchers. Add {choices}.")
         layers = [merge_layers(launcher.files, launcher.command_line) for launcher in (first, other)]
         for field in sorted({*layers[0], *layers[1]}.difference(_PER_JOB_FIELDS)):
@@ -105,7 +107,7 @@ def parse_key(override: str) -> str:
 def is_launcher_setting(override: str) -> bool:
     """Check whether an override sets a launcher setting, as `hydra.launcher.*` or `launch.*`."""
     key = parse_key(override)
-    return key.startswith((LAUNCHER, f"{LAUNCH}.")) and key != f"{LAUNCHER}_target_"
+    return key.startswith((LAUNCHER_PREFIX, f"{LAUNCH_KEY}.")) and key != f"{LAUNCHER_PREFIX}_target_"
 
 
 def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequence[str]) -> Iterator[DictConfig]:
@@ -117,11 +119,13 @@ def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequenc
     may_vary: dict[tuple[str, ...], bool] = {}
     seen = set[tuple[str, ...]]()
     for job in jobs:
-        overrides = [override for override in job if not is_launcher_setting(override) and parse_key(override) != WIDEN]
+        overrides = [
+            override for override in job if not is_launcher_setting(override) and parse_key(override) != WIDEN_KEY
+        ]
         choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
         if choices not in may_vary:
             config = compose_hydra(overrides)
-            settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH)} {launcher_overrides}"
+            settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH_KEY)} {launcher_overrides}"
             may_vary[choices] = bool(re.search(r"\$\{(?!hydra[.:]|oc\.env:|now:)", settings))
         cache_key = tuple(overrides) if may_vary[choices] else choices
         if cache_key not in seen:
@@ -130,29 +134,39 @@ def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequenc
 
 
 def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence[Path]) -> LauncherSettings:
-    choice = config.hydra.runtime.choices.get(GROUP)
+    choice = config.hydra.runtime.choices.get(LAUNCHER_GROUP)
     built_in = _find_built_in(choice, folders)
     node = cast("dict[str, Any]", OmegaConf.to_container(OmegaConf.select(config, "hydra.launcher") or DictConfig({})))
     if "_target_" not in node:
         node = built_in | node
     if "_target_" not in node:
-        raise ConfigError(f"{GROUP}={choice}: the file sets no _target_. Start it with `defaults: [submitit_slurm]`.")
+        raise ConfigError(
+            f"{LAUNCHER_GROUP}={choice}: the file sets no _target_. Start it with `defaults: [submitit_slurm]`."
+        )
     name = LAUNCHER_BY_TARGET.get(str(node.pop("_target_")))
     if name is None:  # a third-party plugin validates its own node
-        node, overrides = {}, [override for override in overrides if not parse_key(override).startswith(LAUNCHER)]
-    hydra_overrides, launch_overrides = (_parse_overrides(overrides, prefix) for prefix in (LAUNCHER, f"{LAUNCH}."))
+        node, overrides = (
+            {},
+            [override for override in overrides if not parse_key(override).startswith(LAUNCHER_PREFIX)],
+        )
+    hydra_overrides, launch_overrides = (
+        _parse_overrides(overrides, prefix) for prefix in (LAUNCHER_PREFIX, f"{LAUNCH_KEY}.")
+    )
     node = _merge_nested(node, hydra_overrides)  # other settings may interpolate the overridden values
     resolved = _resolve(config, "hydra.launcher", node)
-    launch_node = _resolve(config, LAUNCH, config.get(LAUNCH) or {})
+    launch_node = _resolve(config, LAUNCH_KEY, config.get(LAUNCH_KEY) or {})
     command_line_sources = [
-        (LAUNCHER, _select_nested(resolved, hydra_overrides)),
-        (f"{LAUNCH}.", _resolve(config, LAUNCH, launch_overrides)),
+        (LAUNCHER_PREFIX, _select_nested(resolved, hydra_overrides)),
+        (f"{LAUNCH_KEY}.", _resolve(config, LAUNCH_KEY, launch_overrides)),
     ]
     resolved = {key: value for key, value in resolved.items() if value is not None}
-    sources = [(LAUNCHER, resolved), (f"{LAUNCH}.", launch_node), *command_line_sources]
+    sources = [(LAUNCHER_PREFIX, resolved), (f"{LAUNCH_KEY}.", launch_node), *command_line_sources]
     if name is None or name not in CLUSTERS:
         all_settings = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}
-        reason = f"not supported by the {choice} launcher. Add {GROUP}=submitit_slurm or {GROUP}=submitit_local"
+        reason = (
+            f"not supported by the {choice} launcher. "
+            f"Add {LAUNCHER_GROUP}=submitit_slurm or {LAUNCHER_GROUP}=submitit_local"
+        )
         if errors := [
             f"{key}={format_value(value)}: {reason}, or remove it."
             for key, value in all_settings.items()
@@ -161,15 +175,15 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
             raise ConfigError(*errors)
         return LauncherSettings(name, {}, {})
     inherited = {key: resolved.pop(key) for key in list(resolved) if key in built_in and node.get(key) == built_in[key]}
-    paths = [path for folder in folders if (path := folder / LAUNCH / f"{name}.yaml").is_file()][:1]
+    paths = [path for folder in folders if (path := folder / LAUNCH_KEY / f"{name}.yaml").is_file()][:1]
     sources = [
-        (LAUNCHER, inherited),
-        *((f"{path}: ", _resolve(config, LAUNCH, read_tree(path, hint=_FILE_HINT))) for path in paths),
+        (LAUNCHER_PREFIX, inherited),
+        *((f"{path}: ", _resolve(config, LAUNCH_KEY, read_tree(path, hint=_FILE_HINT))) for path in paths),
         *sources[:2],
     ]
     files = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in sources))
     command_line = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in command_line_sources))
-    for field, setting in read_layer(name, command_line_sources[0][1], LAUNCHER).items():
+    for field, setting in read_layer(name, command_line_sources[0][1], LAUNCHER_PREFIX).items():
         if field not in command_line or command_line[field].value != setting.value:
             raise ConfigError(f"{setting}: conflicts with {command_line.get(field, 'launch.*')}. Remove one of them.")
     return LauncherSettings(name, files, command_line)
@@ -180,15 +194,17 @@ def _find_built_in(choice: str | None, folders: Sequence[Path], visited: tuple[s
 
     Hydra does not load the built-in file if the user's file shadows it, or names it in `override /hydra/launcher`.
     """
-    paths = [path for folder in folders if (path := folder / GROUP / f"{choice}.yaml").is_file()]
+    paths = [path for folder in folders if (path := folder / LAUNCHER_GROUP / f"{choice}.yaml").is_file()]
     defaults = read_tree(paths[0], hint=_FILE_HINT).get("defaults") if paths and choice not in visited else None
     for entry in defaults or ():
-        parents = [value for key, value in entry.items() if GROUP in key] if isinstance(entry, dict) else [entry]
+        parents = (
+            [value for key, value in entry.items() if LAUNCHER_GROUP in key] if isinstance(entry, dict) else [entry]
+        )
         for parent in parents:
             if built_in := _find_built_in(Path(str(parent).partition("@")[0]).stem, folders, (*visited, choice)):
                 return built_in
     for root in (conf_dir(), conf_dir() / "_plugins"):
-        if (path := root / GROUP / f"{choice}.yaml").is_file():
+        if (path := root / LAUNCHER_GROUP / f"{choice}.yaml").is_file():
             return read_tree(path)
     return {}
 
@@ -212,8 +228,8 @@ def _parse_value(override: str, name: str) -> Any:
         raise ConfigError(f"{override}: expected {key}=VALUE.")
     text = "null" if override.startswith("~") or override.partition("=")[2] == "None" else override.partition("=")[2]
     hint = f"To pass it as text, quote it twice: {key}='\"{reveal_confusable_characters(text)}\"'"
-    if name in FIELDS and FIELDS[name].is_text:
-        text = quote_text(text, lists=FIELDS[name].is_list)
+    if name in LAUNCH_FIELDS and LAUNCH_FIELDS[name].is_text:
+        text = quote_text(text, lists=LAUNCH_FIELDS[name].is_list)
     try:
         parsed = OverridesParser.create().parse_overrides([f"value={text}"])[0]
     except (HydraException, ValueError, RecursionError) as error:
@@ -242,7 +258,7 @@ def _select_nested(resolved: Mapping[str, Any], command_line: Mapping[str, Any])
 def _resolve(config: DictConfig, key: str, settings: Any) -> dict[str, Any]:
     """Put settings into the config at `key` and return them with interpolations resolved."""
     if not isinstance(settings, Mapping):
-        raise ConfigError(f"{key}={settings}: expected KEY: VALUE pairs. Select a launcher with {GROUP}=NAME.")
+        raise ConfigError(f"{key}={settings}: expected KEY: VALUE pairs. Select a launcher with {LAUNCHER_GROUP}=NAME.")
     if not settings:
         return {}
     try:

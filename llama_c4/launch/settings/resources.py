@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
-from llama_c4.config.conf_files import LAUNCH, conf_dir
+from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.yaml_io import read_tree
-from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig, load_resources, split_gres
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig, load_resources, split_gres
 from llama_c4.launch.slurm.sbatch import OPTION_FIELDS, explain_rejection
 
 ALIASES = {
@@ -68,7 +68,7 @@ Layer = dict[str, Setting]
 @cache
 def read_defaults(backend: str) -> Mapping[str, Any]:
     """Return the fields that a backend supports, with their defaults."""
-    return read_tree(conf_dir() / LAUNCH / f"{backend}.yaml")
+    return read_tree(conf_dir() / LAUNCH_KEY / f"{backend}.yaml")
 
 
 def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
@@ -97,9 +97,9 @@ def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
 
 def _convert(field: str, name: str, value: Any) -> Any:
     """Convert a value to its field's type and unit. Invalid values are left to `build_resources`."""
-    if field not in FIELDS or not isinstance(value, (str, int, float)) or isinstance(value, bool):
+    if field not in LAUNCH_FIELDS or not isinstance(value, (str, int, float)) or isinstance(value, bool):
         return value
-    leaf = FIELDS[field]
+    leaf = LAUNCH_FIELDS[field]
     text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
     if field in MEMORY_FIELDS:
         size = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]+)?) ?(?:([KMGT])(?:I?B)?)?", text.upper())
@@ -173,7 +173,9 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
         resources = load_resources({**defaults, **dump_layer(valid), "sources": sources})
     except ValidationError as error:
         for field in (str(details["loc"][0]) for details in error.errors()):
-            expected = _EXPECTED_FORMATS.get(layer[field].name) or _EXPECTED_FORMATS.get(field) or FIELDS[field].rule
+            expected = (
+                _EXPECTED_FORMATS.get(layer[field].name) or _EXPECTED_FORMATS.get(field) or LAUNCH_FIELDS[field].rule
+            )
             errors[field] = f"{layer[field]}: expected {expected}."
     if errors:
         raise ConfigError(*errors.values())
@@ -194,7 +196,7 @@ def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[st
     errors = {}
     for field, setting in layer.items():
         base_field = ADDITIONAL_PARAMETERS if field.startswith(f"{ADDITIONAL_PARAMETERS}.") else field
-        if base_field not in FIELDS:
+        if base_field not in LAUNCH_FIELDS:
             prefix = setting.key.removesuffix(field)
             similar = get_close_matches(field, [*supported, *read_defaults(backend)], n=1, cutoff=0.7)
             hint = f"Did you mean {prefix}{similar[0]}?" if similar else f"Available: {', '.join(supported)}."
@@ -221,9 +223,9 @@ def _check_values(layer: Layer, defaults: Mapping[str, Any]) -> Iterator[tuple[s
             if reason := explain_rejection(field.partition(".")[2], value):
                 yield field, f"{setting}: {reason}. Remove it or set it to null."
         elif isinstance(value, str) and not value.isprintable():
-            yield field, f"{setting}: expected one line of text. Shell commands belong in {LAUNCHER}setup."
+            yield field, f"{setting}: expected one line of text. Shell commands belong in {LAUNCHER_PREFIX}setup."
         elif field in ("nodes", "tasks_per_node") and value != 1:
-            hint = f"Set {LAUNCHER}{field}=1; runtime.processes=N trains on N GPUs of the node"
+            hint = f"Set {LAUNCHER_PREFIX}{field}=1; runtime.processes=N trains on N GPUs of the node"
             yield field, f"{setting}: expected 1, because a job is one task on one node. {hint}."
         elif field == "srun_args" and isinstance(value, list) and value:
             if "use_srun" in layer and layer["use_srun"].value is False:

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, TypeAdapter
 
-from llama_c4.config.conf_files import LAUNCH
+from llama_c4.config.conf_files import LAUNCH_KEY
 from llama_c4.config.fields import list_leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, frozen, observation
@@ -18,7 +18,7 @@ from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
-LAUNCHER = "hydra.launcher."
+LAUNCHER_PREFIX = "hydra.launcher."
 MEMORY_PATTERN = r"^[0-9]+[KMGT]?$"
 Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1-9][0-9]{0,5}$")]
 
@@ -117,12 +117,12 @@ class LaunchConfig:
         return self.sources.get(field) or f"{field}={format_value(getattr(self, field))}"
 
 
-FIELDS = {leaf.key: leaf for leaf in list_leaves(LaunchConfig, "") if leaf.key != "sources"}
+LAUNCH_FIELDS = {leaf.key: leaf for leaf in list_leaves(LaunchConfig, "") if leaf.key != "sources"}
 
 
 def load_resources(record: Mapping[str, Any]) -> LaunchConfig:
     """Build resources from plain values; missing fields are unset. Raises pydantic's ValidationError."""
-    unset = {field: None for field, leaf in FIELDS.items() if leaf.info.is_required()}
+    unset = {field: None for field, leaf in LAUNCH_FIELDS.items() if leaf.info.is_required()}
     return _build_adapter().validate_json(json.dumps({**unset, **record}, default=str))
 
 
@@ -145,7 +145,7 @@ def split_gres(gres: str) -> tuple[list[str], str]:
 
 def split_launch(overrides: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split overrides into `launch.*` and the rest."""
-    launch = [override for override in overrides if override.lstrip("+~").startswith(f"{LAUNCH}.")]
+    launch = [override for override in overrides if override.lstrip("+~").startswith(f"{LAUNCH_KEY}.")]
     return launch, [override for override in overrides if override not in launch]
 
 
@@ -159,7 +159,7 @@ def warn_about_idle_gpus(launch: LaunchConfig, runs: Sequence[RunConfig] = ()) -
     num_used = min((run.runtime.processes for run in runs), default=1)
     field, num_reserved = max(launch.gpu_requests.items(), key=lambda request: request[1], default=("gpus", 0))
     if num_reserved > num_used:
-        hint = f"Set {LAUNCHER}gpus_per_node={num_used}"
+        hint = f"Set {LAUNCHER_PREFIX}gpus_per_node={num_used}"
         if runs and all(run.topology.name == "sync" for run in runs):
             hint += f", or runtime.processes={num_reserved} for data-parallel training"
         logger.warning(f"{launch.describe(field)}: a job uses only {num_used} of these GPUs. {hint}.")

@@ -39,7 +39,7 @@ from llama_c4.launch.slurm import limits, scheduler
 from llama_c4.launch.slurm.environment import read_target_cluster
 from llama_c4.launch.slurm.job_states import Observation, resolve_status
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
-from llama_c4.launch.stages import DONE, ENDED, SUCCESSFUL, SlotStatus, Stage, find_blocker
+from llama_c4.launch.stages import DONE_STATES, SUCCESSFUL_STATES, TERMINAL_STATES, SlotStatus, Stage, find_blocker
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.folder_lock import FolderLock
 
@@ -100,7 +100,7 @@ class SlurmCluster:
         return {
             observation.status.slot
             for observation in observations
-            if observation.is_live and observation.status.state not in DONE
+            if observation.is_live and observation.status.state not in DONE_STATES
         }
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
@@ -108,7 +108,7 @@ class SlurmCluster:
         submissions = read_manifest(folder)
         live_slots: dict[str, list[int]] = {}
         for observation in _observe(folder, stages):
-            if observation.is_live is not False and observation.status.state not in ENDED:
+            if observation.is_live is not False and observation.status.state not in TERMINAL_STATES:
                 submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
                 assert submission is not None
                 live_slots.setdefault(submission.name, []).append(observation.status.slot)
@@ -134,7 +134,9 @@ class SlurmCluster:
             now = time.monotonic()
             observations = _cancel_blocked(_observe(folder, stages), stages)
             progress.update([observation.status for observation in observations])
-            unfinished = [observation for observation in observations if observation.status.state not in ENDED]
+            unfinished = [
+                observation for observation in observations if observation.status.state not in TERMINAL_STATES
+            ]
             gone = [
                 (observation.status.stage, observation.status.slot)
                 for observation in unfinished
@@ -190,7 +192,7 @@ def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list
     return [
         observation.status.slot
         for observation in in_stage
-        if not observation.is_live and observation.status.state not in DONE
+        if not observation.is_live and observation.status.state not in DONE_STATES
     ]
 
 
@@ -264,7 +266,7 @@ def build_dependency(stage: Stage, observations: Sequence[Observation], submissi
 
 def _assume_pending(observation: Observation) -> SlotStatus:
     """Treat a queued job as pending: it may still succeed, whatever an earlier attempt recorded."""
-    if observation.is_live and observation.status.state not in SUCCESSFUL:
+    if observation.is_live and observation.status.state not in SUCCESSFUL_STATES:
         return dataclasses.replace(observation.status, state="pending")
     return observation.status
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from llama_c4.launch.allocation import find_temporary_cache_variables
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm.sbatch import build_options
-from llama_c4.runtime.torchrun_env import VARIABLES
+from llama_c4.runtime.torchrun_env import TORCHRUN_ENV_VARS
 
 CONTROLLER_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER")
 """Variables that locate the SLURM controller."""
@@ -73,7 +73,7 @@ def build_sbatch_environment(
     if resources.num_gpus is not None:
         names += [*GPU_VARIABLES, *(["GRES"] if "gpu" in environ.get("SBATCH_GRES", "") else [])]
     replaced = {f"SBATCH_{name.upper().replace('-', '_')}" for name in names}
-    excluded = {*VARIABLES, *find_temporary_cache_variables(environ), *RESERVED_VARIABLES, *replaced}
+    excluded = {*TORCHRUN_ENV_VARS, *find_temporary_cache_variables(environ), *RESERVED_VARIABLES, *replaced}
     inherited = {
         name: value
         for name, value in environ.items()

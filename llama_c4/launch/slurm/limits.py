@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from llama_c4.launch.settings.schema import LAUNCHER, LaunchConfig
+from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, LaunchConfig
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cpu_share import add_cpu_share, count_gpus, count_node_cores
 from llama_c4.launch.slurm.environment import GPU_VARIABLES, build_sbatch_environment, read_target_cluster
@@ -56,7 +56,7 @@ def check_stages(stages: Sequence[Stage]) -> list[str]:
     for setting in {s.resources.describe("max_num_timeout") for s in stages if s.resources.max_num_timeout == 0}:
         logger.warning(
             f"{setting}: a job that reaches its time limit saves a checkpoint but is not requeued. "
-            f"Set {LAUNCHER}max_num_timeout=null to resume automatically."
+            f"Set {LAUNCHER_PREFIX}max_num_timeout=null to resume automatically."
         )
     groups: dict[str, list[Stage]] = {}
     for stage in stages:
@@ -95,7 +95,7 @@ def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]
     if gpus_unspecified and any(count_gpus(node) for node, _ in nodes):
         logger.info(
             f"{stage_names}: no GPU was requested, but some nodes have GPUs. "
-            f"Set {LAUNCHER}gpus_per_node=1, or 0 for a CPU job."
+            f"Set {LAUNCHER_PREFIX}gpus_per_node=1, or 0 for a CPU job."
         )
     key = "SBATCH_TIMELIMIT" if "SBATCH_TIMELIMIT" in environ else "time"
     time = environ.get(key, resources.time)

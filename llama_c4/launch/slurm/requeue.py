@@ -13,7 +13,7 @@ from llama_c4.launch.slurm.limits import parse_time_limit
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.runtime.atomic_io import read_json, write_json
 
-ATTEMPTS = 5
+MAX_ATTEMPTS = 5
 PAUSE_SECONDS = 2.0
 TERMINATING_STATES = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "PENDING")
 """States of a job that SLURM has begun to terminate."""
@@ -42,7 +42,7 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
         An error message if requeueing failed; "" if the job was requeued or is left to SLURM.
     """
     reason = ""
-    for attempt in range(ATTEMPTS):
+    for attempt in range(MAX_ATTEMPTS):
         if attempt:
             time.sleep(pause_seconds)
         if _must_not_requeue(job):

@@ -17,7 +17,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.launch.slurm.environment import build_client_environment
 
 TIMEOUT_SECONDS = 60.0
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 PAUSE_SECONDS = 1.0
 DEFAULT_MAX_ARRAY_SIZE = 1001
 """SLURM's default for MaxArraySize."""
@@ -166,7 +166,7 @@ def qos_overrides_time_limit(qos: str) -> bool:
 
 def release(job: str, cluster: str | None = None) -> None:
     """Release a held job. Raises SchedulerError."""
-    _run_command("scontrol", "release", job, cluster=cluster, attempts=ATTEMPTS)
+    _run_command("scontrol", "release", job, cluster=cluster, attempts=MAX_ATTEMPTS)
 
 
 def show_job(job: str) -> str:
@@ -182,7 +182,7 @@ def requeue(job: str) -> None:
 def cancel(jobs: Sequence[str], cluster: str | None = None) -> None:
     """Cancel jobs. Raises SchedulerError."""
     if jobs:
-        _run_command("scancel", *jobs, cluster=cluster, attempts=ATTEMPTS)
+        _run_command("scancel", *jobs, cluster=cluster, attempts=MAX_ATTEMPTS)
 
 
 def _run_command(

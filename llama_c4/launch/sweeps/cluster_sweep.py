@@ -36,7 +36,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
     read_throughputs,
 )
 from llama_c4.launch.sweeps.submitted_runs import (
-    STAGE,
+    SWEEP_STAGE_NAME,
     SubmittedRun,
     find_submitted,
     list_sweep_dirs,
@@ -62,7 +62,7 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
         TrainingError: The scheduler rejected the jobs.
     """
     folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
-    stage = Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
+    stage = Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
     _run_preflight(jobs, stage, cluster)
     submitted = find_submitted(jobs, folder, on=on)
     if all(run.folder == folder for run in submitted):
@@ -100,7 +100,7 @@ def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
     """Order the jobs as in the folder's existing plan, because job states are stored by index."""
-    paths = SlotPaths(folder, STAGE, 0)
+    paths = SlotPaths(folder, SWEEP_STAGE_NAME, 0)
     if not paths.plan.exists():
         return list(jobs)
     jobs_by_run_folder = {str(run_folder(job.config)): job for job in jobs}
@@ -133,7 +133,13 @@ def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
     device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)
     print(
         format_forecast(
-            forecast_stages({STAGE: len(jobs)}, {STAGE: jobs}, user_rates={}, history=throughputs, device=device)
+            forecast_stages(
+                {SWEEP_STAGE_NAME: len(jobs)},
+                {SWEEP_STAGE_NAME: jobs},
+                user_rates={},
+                history=throughputs,
+                device=device,
+            )
         )
     )
     errors = [*cluster.check_stages([stage]), *check_data(jobs)]
@@ -159,8 +165,8 @@ def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
     """Write each job's resolved config, and then the plan that lists them."""
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
-    make_folders(folder, STAGE)
-    paths = SlotPaths(folder, STAGE, 0)
+    make_folders(folder, SWEEP_STAGE_NAME)
+    paths = SlotPaths(folder, SWEEP_STAGE_NAME, 0)
     configs = paths.plan.parent / "configs"
     configs.mkdir(exist_ok=True)
     for slot, job in enumerate(jobs):

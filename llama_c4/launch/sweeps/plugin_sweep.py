@@ -34,7 +34,7 @@ from llama_c4.launch.search.sweeper_config import check_plugin
 from llama_c4.launch.sweeps.basic_sweep import Train, try_job
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
-from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, SIGNALS, STOP_EXIT_CODES, StopRequest
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, STOP_EXIT_CODES, STOP_SIGNALS, StopRequest
 
 logger = get_logger(__name__)
 
@@ -173,7 +173,7 @@ def _forward_signals() -> Iterator[list[int]]:
             with suppress(ProcessLookupError):
                 worker.terminate()
 
-    previous_handlers = {signal_number: signal.signal(signal_number, forward) for signal_number in SIGNALS}
+    previous_handlers = {signal_number: signal.signal(signal_number, forward) for signal_number in STOP_SIGNALS}
     try:
         yield exit_codes
     finally:

@@ -19,10 +19,10 @@ from llama_c4.config.identity import list_recipe_differences, recipe_identity, r
 from llama_c4.config.sweep import Job
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import MANIFEST, SlotPaths, read_record
+from llama_c4.launch.paths import JOB_MANIFEST_FILE, SlotPaths, read_record
 from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
-from llama_c4.launch.stages import DONE, SlotStatus
+from llama_c4.launch.stages import DONE_STATES, SlotStatus
 from llama_c4.log import get_logger
 from llama_c4.run.data_checks import is_done
 from llama_c4.run.hydra.job import read_loss
@@ -30,7 +30,7 @@ from llama_c4.runtime.atomic_io import read_json
 
 logger = get_logger(__name__)
 
-STAGE = "sweep"
+SWEEP_STAGE_NAME = "sweep"
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ def list_sweep_dirs(jobs: Sequence[Job]) -> list[Path]:
 
 def read_planned_runs(folder: Path) -> list[dict[str, str]]:
     """Read a sweep's plan, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
-    path = SlotPaths(folder, STAGE, 0).plan
+    path = SlotPaths(folder, SWEEP_STAGE_NAME, 0).plan
     with suppress(KeyError, TypeError):
         runs: list[dict[str, str]] = read_json(path)["runs"]
         if runs and all(isinstance(run[key], str) for run in runs for key in ("run", "config")):
@@ -73,7 +73,7 @@ def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> lis
     """
     folders = {current_folder.resolve(): current_folder}
     for directory in list_sweep_dirs(jobs):
-        for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{MANIFEST}")):
+        for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{JOB_MANIFEST_FILE}")):
             folders.setdefault(folder.resolve(), folder.resolve() if folder.is_symlink() else folder)
     jobs_by_run_folder = {run_folder(job.config).resolve(): job for job in jobs}
     by_job_number: dict[int, SubmittedRun] = {}
@@ -98,7 +98,11 @@ def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> 
         for slot, run in enumerate(plan)
         if (job := jobs_by_run_folder.get(Path(submission.cwd, run["run"]).resolve()))
     }
-    done = {slot for slot in jobs if (record := read_record(SlotPaths(folder, STAGE, slot))) and record.state in DONE}
+    done = {
+        slot
+        for slot in jobs
+        if (record := read_record(SlotPaths(folder, SWEEP_STAGE_NAME, slot))) and record.state in DONE_STATES
+    }
     active = (
         load_cluster(submission.cluster).find_active(folder, submission.as_stage) - done
         if jobs.keys() - done

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.compose import read_widen
-from llama_c4.config.conf_files import WIDEN
+from llama_c4.config.conf_files import WIDEN_KEY
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
@@ -17,7 +17,7 @@ from llama_c4.config.sweep import Job
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.results.final_losses import get_final_loss
-from llama_c4.results.run_summary import SEED, RunSummary, read_run
+from llama_c4.results.run_summary import SEED_KEY, RunSummary, read_run
 from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.optima_output import format_optimum
 
@@ -41,8 +41,10 @@ class Widening:
 
 def split_widen(overrides: Sequence[str]) -> tuple[str | None, list[str]]:
     """Return the value of the `widen=N` override (None if absent) and the other overrides."""
-    values = [override.partition("=")[2] for override in overrides if override.startswith(f"{WIDEN}=")]
-    return values[-1] if values else None, [override for override in overrides if not override.startswith(f"{WIDEN}=")]
+    values = [override.partition("=")[2] for override in overrides if override.startswith(f"{WIDEN_KEY}=")]
+    return values[-1] if values else None, [
+        override for override in overrides if not override.startswith(f"{WIDEN_KEY}=")
+    ]
 
 
 def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening | None:
@@ -58,10 +60,10 @@ def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening |
     max_extensions = read_widen(jobs[0].overrides) if override_value is None else override_value
     if max_extensions is None or str(max_extensions) == "0":
         return None
-    setting = f"{WIDEN}={max_extensions}"
+    setting = f"{WIDEN_KEY}={max_extensions}"
     if not str(max_extensions).isdecimal():
-        raise ConfigError(f"{setting}: expected the maximum number of grid extensions, such as {WIDEN}=3.")
-    keys = [key for key in _list_swept_numeric_keys(jobs) if key != SEED]
+        raise ConfigError(f"{setting}: expected the maximum number of grid extensions, such as {WIDEN_KEY}=3.")
+    keys = [key for key in _list_swept_numeric_keys(jobs) if key != SEED_KEY]
     if LR not in keys and len(keys) != 1:
         problem = f"{' and '.join(keys)} are swept" if keys else "no positive number is swept"
         raise ConfigError(
@@ -101,7 +103,7 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
     if len(runs) < len(jobs):
         missing_runs = format_count(len(jobs) - len(runs), "run")
         logger.info(
-            f"{WIDEN}: {missing_runs} without a final loss, so the grid cannot be extended yet; "
+            f"{WIDEN_KEY}: {missing_runs} without a final loss, so the grid cannot be extended yet; "
             "run the same command to resume"
         )
         return []

@@ -13,7 +13,7 @@ import yaml
 
 from llama_c4.config.errors import ConfigError
 
-VARIABLES = {
+WANDB_ENV_VARS = {
     "mode": "WANDB_MODE",
     "id": "WANDB_RUN_ID",
     "project": "WANDB_PROJECT",
@@ -39,12 +39,12 @@ MAX_TAG_LENGTH = 64
 
 
 def read_variable(setting: str) -> str | None:
-    """Return the variable for a key of `VARIABLES`, or None if it is unset or blank.
+    """Return the variable for a key of `WANDB_ENV_VARS`, or None if it is unset or blank.
 
     Raises:
         ConfigError: W&B would reject the value.
     """
-    name = VARIABLES[setting]
+    name = WANDB_ENV_VARS[setting]
     value = os.environ.get(name, "").strip()
     if set(value) & set(reserved := RESERVED_CHARACTERS.get(setting, "")):
         raise ConfigError(f"{name}={value}: must not contain any of {' '.join(reserved)}. Change or unset it.")
@@ -86,5 +86,5 @@ def read_sweep_parameters() -> dict[str, Any]:
 
 
 def build_process_environment() -> dict[str, str]:
-    """Return the environment for the W&B subprocess, without `VARIABLES`, which its arguments already reflect."""
-    return {name: value for name, value in os.environ.items() if name not in VARIABLES.values()}
+    """Return the environment for the W&B subprocess, without `WANDB_ENV_VARS`, which its arguments already reflect."""
+    return {name: value for name, value in os.environ.items() if name not in WANDB_ENV_VARS.values()}

@@ -11,12 +11,12 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
 
-NAME = "llama_c4"
+WORKSPACE_NAME = "llama_c4"
 FINAL_LOSS = "final_validation/loss"
 LEARNING_RATE_KEY = "optim.lr"
 DEFAULT_SETTING_KEYS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
 """The settings shown next to the final loss if the caller specifies none."""
-NATS = "nats per target"
+LOSS_UNIT = "nats per target"
 
 
 @dataclass(frozen=True)
@@ -38,9 +38,9 @@ class Chart:
 
 CURVES = {
     "Losses": (
-        Chart("Training loss", NATS, ("train/loss",)),
-        Chart("Validation loss (subset)", NATS, ("validation/loss",)),
-        Chart("Loss on a fixed training sample", NATS, ("training_sample/loss",)),
+        Chart("Training loss", LOSS_UNIT, ("train/loss",)),
+        Chart("Validation loss (subset)", LOSS_UNIT, ("validation/loss",)),
+        Chart("Loss on a fixed training sample", LOSS_UNIT, ("training_sample/loss",)),
     ),
     "Optimization": (
         Chart("Learning rate", "learning rate", ("train/lr",)),
@@ -76,7 +76,7 @@ CURVES = {
 
 
 def save_workspace(
-    entity: str, project: str, *, name: str = NAME, runs: Sequence[str] = (), settings: Sequence[str] = ()
+    entity: str, project: str, *, name: str = WORKSPACE_NAME, runs: Sequence[str] = (), settings: Sequence[str] = ()
 ) -> str:
     """Save the workspace as a new view of a project.
 

@@ -22,7 +22,7 @@ from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.model.double_backward.linear import is_graph_only, nan_placeholder
 from llama_c4.model.ops.linear import reject_double_backward
 
-IGNORED = -100
+IGNORE_INDEX = -100
 """Label of positions that are excluded from the loss."""
 
 
@@ -94,7 +94,7 @@ def _logits_to_residual_(logits: Tensor, labels: Tensor) -> Tensor:
 
     Uses logsumexp(z) = max(z) - log(max(softmax(z))), which is safe because the largest probability never underflows.
     """
-    ignored, label = (labels == IGNORED).unsqueeze(1), labels.clamp_min(0).unsqueeze(1)
+    ignored, label = (labels == IGNORE_INDEX).unsqueeze(1), labels.clamp_min(0).unsqueeze(1)
     label_logit, max_logit = logits.gather(1, label), logits.amax(dim=1, keepdim=True)
     torch.softmax(logits, dim=1, out=logits)
     losses = max_logit - logits.amax(dim=1, keepdim=True).log_() - label_logit

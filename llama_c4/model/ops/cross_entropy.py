@@ -30,7 +30,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
-from llama_c4.model.double_backward.cross_entropy import IGNORED, double_backward_cross_entropy_sum
+from llama_c4.model.double_backward.cross_entropy import IGNORE_INDEX, double_backward_cross_entropy_sum
 from llama_c4.model.ops.linear import cpu_supports_bfloat16, get_matmul_dtype, linear, reject_double_backward
 
 LossImpl = Literal["plain", "chunked"]
@@ -47,7 +47,7 @@ def softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
     """Compute the row losses, and overwrite the logits with softmax(z) - onehot(y), or 0 for ignored labels."""
     upcast = _upcast(logits)
     losses, sums = _exponentiate_(upcast, labels)
-    ignored = (labels == IGNORED).unsqueeze(1)
+    ignored = (labels == IGNORE_INDEX).unsqueeze(1)
     upcast.div_(sums.masked_fill_(ignored, math.inf)).scatter_add_(
         1, _label_index(labels), ignored.to(upcast.dtype) - 1
     )
@@ -134,8 +134,8 @@ def cross_entropy_sum(
     if cap is not None:
         upcast = cap(upcast)
     if not worker_axis:
-        return F.cross_entropy(upcast, labels, ignore_index=IGNORED, reduction="sum")
-    losses = F.cross_entropy(upcast.flatten(0, 1), labels.flatten(), ignore_index=IGNORED, reduction="none")
+        return F.cross_entropy(upcast, labels, ignore_index=IGNORE_INDEX, reduction="sum")
+    losses = F.cross_entropy(upcast.flatten(0, 1), labels.flatten(), ignore_index=IGNORE_INDEX, reduction="none")
     return losses.view(*worker_axis, -1).sum(dim=-1)
 
 
@@ -232,7 +232,7 @@ def compute_token_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap
         rows, labels, size = hidden.flatten(0, -2), targets.flatten(), CHUNK_ROWS[hidden.device.type]
         kernels = EAGER_KERNELS if cap is None else cap.wrap_kernels(EAGER_KERNELS)
         losses = torch.cat(list(_iter_row_losses(rows, weight, labels, size, dtype, kernels)))
-    return losses.masked_fill_(labels == IGNORED, torch.nan).view(targets.shape)
+    return losses.masked_fill_(labels == IGNORE_INDEX, torch.nan).view(targets.shape)
 
 
 def _iter_row_losses(
@@ -297,7 +297,7 @@ def _exponentiate_(z: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
     label_logit, max_logit = z.gather(1, _label_index(labels)), z.amax(dim=1, keepdim=True)
     sums = z.sub_(max_logit).exp_().sum(dim=1, keepdim=True)
     losses = sums.log() - (label_logit - max_logit)  # this order keeps small losses precise for large logits
-    return losses.squeeze(1).masked_fill_(labels == IGNORED, 0), sums
+    return losses.squeeze(1).masked_fill_(labels == IGNORE_INDEX, 0), sums
 
 
 def _label_index(labels: Tensor) -> Tensor:

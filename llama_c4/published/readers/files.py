@@ -36,7 +36,7 @@ class Row:
     source: str
     errors: list[str]
 
-    def number(self, key: str) -> float | None:
+    def get_number(self, key: str) -> float | None:
         """Return a number. Quoted numbers are accepted, because strict JSON writers quote "NaN"."""
         value = self.values.get(key)
         if value is None:
@@ -47,9 +47,9 @@ class Row:
             self.errors.append(f"{self.source}: {key}={value!r}: expected a number")
             return None
 
-    def integer(self, key: str) -> int | None:
+    def get_integer(self, key: str) -> int | None:
         """Return a whole number, which may be written as a float."""
-        value = self.number(key)
+        value = self.get_number(key)
         if value is None:
             return None
         if value.is_integer() and abs(value) <= 2**53:
@@ -59,7 +59,7 @@ class Row:
 
     def numbers(self, names: Mapping[str, str]) -> dict[str, float]:
         """Return the numbers that are present, renamed by `names` (key in the file → llama_c4 key)."""
-        return {ours: value for theirs, ours in names.items() if (value := self.number(theirs)) is not None}
+        return {ours: value for theirs, ours in names.items() if (value := self.get_number(theirs)) is not None}
 
     def statistics(self) -> dict[str, float]:
         """Return the numbers whose keys contain a slash, such as `norm/grad`."""

@@ -70,7 +70,7 @@ def read(files: RunFiles) -> ForeignRun:
     dynamics = [
         make_dynamics_record(step, batch_tokens) | row.statistics()
         for row in files.read_jsonl(SCALARS_FILE)
-        if (step := row.integer(_find_setting(row, _ALIASES["step"]) or "step")) is not None
+        if (step := row.get_integer(_find_setting(row, _ALIASES["step"]) or "step")) is not None
     ]
     if dynamics:
         assumptions.append("the keys of dynamics/scalars.jsonl mean the same as in llama_c4")
@@ -82,7 +82,7 @@ def read(files: RunFiles) -> ForeignRun:
         records=records,
         state=str(files.read_json(RESULT_FILE).values.get("status") or "").strip() or UNKNOWN_STATE,
         message="unknown format" + (f"; ignored fields: {', '.join(ignored)}" if ignored else ""),
-        lr=config.number(lr_key) if lr_key else None,
+        lr=config.get_number(lr_key) if lr_key else None,
         total_targets=budget * batch_tokens if budget and batch_tokens else None,
         dynamics=dynamics,
         assumptions=assumptions if records else (),
@@ -114,7 +114,7 @@ def _normalize(rows: Sequence[Row]) -> tuple[list[Row], list[str]]:
 
 def _read_records(rows: Sequence[Row], batch_tokens: int | None) -> Iterator[dict[str, Any]]:
     for row in rows:
-        if (step := row.integer("step")) is None:
+        if (step := row.get_integer("step")) is None:
             continue
         fields = row.numbers({"train_loss": "loss", "lr": "lr", "grad_norm": "grad_norm"})
         if "loss" in fields:
@@ -126,7 +126,7 @@ def _read_records(rows: Sequence[Row], batch_tokens: int | None) -> Iterator[dic
 def _infer_batch_tokens(files: RunFiles, rows: Sequence[Row]) -> tuple[int | None, str]:
     """Infer the tokens per update. Also return a description of the assumption made."""
     training = [row for row in rows if "train_loss" in row.values] or rows
-    logged = {row.integer("step"): row.integer("tokens") for row in training}
+    logged = {row.get_integer("step"): row.get_integer("tokens") for row in training}
     counts = sorted((step, tokens) for step, tokens in logged.items() if step is not None and tokens is not None)
     if len(counts) > 1:
         (first_step, first_tokens), (last_step, last_tokens) = counts[0], counts[-1]
@@ -134,7 +134,7 @@ def _infer_batch_tokens(files: RunFiles, rows: Sequence[Row]) -> tuple[int | Non
             return (last_tokens - first_tokens) // (
                 last_step - first_step
             ), "the token count is cumulative, with a constant batch"
-    if (key := _find_setting(files.config, _BATCH_KEYS)) and (batch_tokens := files.config.integer(key)):
+    if (key := _find_setting(files.config, _BATCH_KEYS)) and (batch_tokens := files.config.get_integer(key)):
         return batch_tokens, f"`{key}` is the tokens per step"
     if len(counts) > 1 and len({tokens for _, tokens in counts}) == 1:
         return counts[0][1], "the token count is per step"

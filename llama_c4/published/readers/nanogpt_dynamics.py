@@ -15,7 +15,7 @@ from llama_c4.checkpoint.paths import ARRAYS_FOLDER, PUBLISHED_ANALYSES, SCALARS
 from llama_c4.published.readers.files import RunFiles
 from llama_c4.published.readers.foreign_run import make_dynamics_record
 
-NAMES = {
+METRIC_NAMES = {
     "norm/weights": "norm/weight",
     "gns/B_simple_tokens": "gns/b_simple_of_set",
     "gns/frac_mb_neg_align_prevG": "gns/anti_aligned",
@@ -45,7 +45,7 @@ def read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, A
     records = []
     for rows in (logged, posthoc):
         for row in rows:
-            step, statistics = row.integer("step"), row.statistics()
+            step, statistics = row.get_integer("step"), row.statistics()
             if step is None or not statistics:
                 continue
             if step == 0:  # the authors mark the eigenvalues at initialization as not meaningful
@@ -65,7 +65,7 @@ def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
         elif key == "cos/grad_update":
             translated["cos/update_descent"] = -value
         else:
-            translated[NAMES.get(key, key)] = value
+            translated[METRIC_NAMES.get(key, key)] = value
     sharpness = statistics.get("sharp/adam_precond_lambda_max")
     if sharpness is not None and (threshold := statistics.get("sharp/adam_eos_threshold_min_beta1")):
         translated["adam_precond/over_threshold"] = sharpness / threshold

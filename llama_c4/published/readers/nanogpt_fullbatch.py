@@ -64,9 +64,9 @@ def read(files: RunFiles) -> ForeignRun:
     empty = Row({}, "", files.errors)
     start = next((row for row in reversed(rows) if row.values.get("event") in _ATTEMPT_EVENTS), empty)
     last = rows[-1] if rows else empty
-    batch_tokens = next(filter(None, (row.integer("tokens") for row in rows)), None)
-    steps = config.integer("steps") or start.integer("steps")
-    base_lr, peak_ratio = config.number("anvil_lr"), config.number("lr_mul")
+    batch_tokens = next(filter(None, (row.get_integer("tokens") for row in rows)), None)
+    steps = config.get_integer("steps") or start.get_integer("steps")
+    base_lr, peak_ratio = config.get_number("anvil_lr"), config.get_number("lr_mul")
 
     state = "interrupted" if last.values.get("event") == "stopping" else UNKNOWN_STATE
     if last.values.get("event") == "end":
@@ -74,10 +74,10 @@ def read(files: RunFiles) -> ForeignRun:
     records = keep_latest(_read_records(rows, batch_tokens, base_lr))
     if state == "finished":
         # Every evaluation covers the whole validation set, so the last one is also the final validation.
-        final = {"kind": "final_validation", "num_targets": config.integer("val_tokens")}
+        final = {"kind": "final_validation", "num_targets": config.get_integer("val_tokens")}
         records += [record | final for record in records if (record["kind"], record["update"]) == ("validation", steps)]
     training = [record for record in records if record["kind"] == "train"]
-    if training and (peak_gib := last.number("peak_mem_gb")) is not None:
+    if training and (peak_gib := last.get_number("peak_mem_gb")) is not None:
         training[-1]["peak_memory_bytes"] = peak_gib * 2**30
     return ForeignRun(
         settings=_read_settings(files, batch_tokens),
@@ -112,7 +112,7 @@ def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | No
     elapsed = earlier_attempts_seconds = training_seconds = 0.0
     timed_steps, resumed_step = 0, None
     for row in rows:
-        event, step = row.values.get("event"), row.integer("step")
+        event, step = row.values.get("event"), row.get_integer("step")
         if event in _ATTEMPT_EVENTS:
             earlier_attempts_seconds = elapsed
         if event == "partial_resume":
@@ -120,11 +120,11 @@ def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | No
         if event is not None or step is None:
             continue
         fields = row.numbers({"train_loss": "loss", "norm/grad": "grad_norm"})
-        if base_lr is not None and (ratio := row.number("lr_mul")) is not None:
+        if base_lr is not None and (ratio := row.get_number("lr_mul")) is not None:
             fields["lr"] = base_lr * ratio
-        if (attempt_seconds := row.number("elapsed")) is not None:
+        if (attempt_seconds := row.get_number("elapsed")) is not None:
             fields["elapsed_seconds"] = elapsed = earlier_attempts_seconds + attempt_seconds
-        if seconds := (row.number("t_grad") or 0) + (row.number("t_opt") or 0):
+        if seconds := (row.get_number("t_grad") or 0) + (row.get_number("t_opt") or 0):
             # A step that resumed midway was timed only in part, which would overstate its throughput.
             if batch_tokens and step != resumed_step:
                 fields["targets_per_second"] = batch_tokens / seconds

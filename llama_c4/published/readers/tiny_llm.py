@@ -53,9 +53,11 @@ def read(files: RunFiles) -> ForeignRun:
         if "training_seconds" in record:
             record["training_seconds"] = total_seconds = total_seconds + record["training_seconds"]
     final = next((record for record in records if record["kind"] == "final_validation"), {})
-    if not final and (loss := status.number("final_validation.loss")) is not None:
+    if not final and (loss := status.get_number("final_validation.loss")) is not None:
         counters = {"update": "step", "targets": "tokens", "num_targets": "final_validation.tokens"}
-        final = {"kind": "final_validation", "loss": loss} | {key: status.integer(counters[key]) for key in counters}
+        final = {"kind": "final_validation", "loss": loss} | {
+            key: status.get_integer(counters[key]) for key in counters
+        }
         records.append(final)
 
     error = str(status.values.get("error", ""))
@@ -70,11 +72,11 @@ def read(files: RunFiles) -> ForeignRun:
         records=records,
         state=state,
         message="; ".join(filter(None, ("written by tiny-llm", error))),
-        total_targets=final.get("targets") or environment.integer("realized_tokens"),
+        total_targets=final.get("targets") or environment.get_integer("realized_tokens"),
         totals={} if was_resumed else status.numbers({"seconds_this_session": "elapsed_seconds"}),
         environment={
-            "parameters": environment.integer("parameters") or status.integer("parameters"),
-            "non_embedding_parameters": environment.integer("non_embedding_parameters"),
+            "parameters": environment.get_integer("parameters") or status.get_integer("parameters"),
+            "non_embedding_parameters": environment.get_integer("non_embedding_parameters"),
         },
     )
 
@@ -82,7 +84,7 @@ def read(files: RunFiles) -> ForeignRun:
 def _read_records(rows: list[Row]) -> Iterator[dict[str, Any]]:
     for row in rows:
         counters = {
-            ours: value for theirs, ours in _COUNTER_NAMES.items() if (value := row.integer(theirs)) is not None
+            ours: value for theirs, ours in _COUNTER_NAMES.items() if (value := row.get_integer(theirs)) is not None
         }
         fields = row.numbers(_FIELD_NAMES)
         if "loss" not in row.values:

@@ -151,4 +151,8 @@ PLOTS = (
 
 def select_plots(runs: Sequence[RunSummary]) -> list[Plot]:
     """Select all required figures, and the optional figures for which some run has data."""
-    return [plot for plot in (*PLOTS, *DYNAMICS_PLOTS) if not plot.is_optional or any(plot.curves(run) for run in runs)]
+    return [
+        plot
+        for plot in (*PLOTS, *DYNAMICS_PLOTS)
+        if not plot.is_optional or any(plot.extract_curves(run) for run in runs)
+    ]

@@ -12,7 +12,7 @@ from llama_c4.metrics import formatting
 from llama_c4.report.plotting.palette import NUM_STYLES
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
-from llama_c4.results.run_summary import SEED, RunSummary
+from llama_c4.results.run_summary import SEED_KEY, RunSummary
 
 MAX_LINES = 12
 """Number of lines to plot if there are more recipes (configurations apart from their seeds) than line styles."""
@@ -60,7 +60,7 @@ def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
         return [""] * len(groups)
     first_runs = [group[0] for group in groups]
     seeds: list[Any] = [[run.seed for run in group] if len(group) > 1 else group[0].seed for group in groups]
-    names = build_run_labels([{**run.settings, SEED: seed} for run, seed in zip(first_runs, seeds, strict=True)])
+    names = build_run_labels([{**run.settings, SEED_KEY: seed} for run, seed in zip(first_runs, seeds, strict=True)])
     names = disambiguate(
         names,
         lambda indices: [

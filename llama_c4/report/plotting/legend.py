@@ -12,7 +12,7 @@ from matplotlib.patches import Patch
 
 from llama_c4.report.plotting.axes import BAND_ALPHA
 from llama_c4.report.plotting.grouping import Line
-from llama_c4.report.plotting.palette import LIGHT, get_line_style
+from llama_c4.report.plotting.palette import LIGHT_COLORS, get_line_style
 from llama_c4.report.plotting.spec import POINTS_PER_INCH, Layout, Plot
 from llama_c4.results.labels import elide_middle
 
@@ -39,7 +39,11 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     styles = [get_line_style(index) for index, _ in plot.list_legend_entries(lines) or [(0, "")]]
     handles: list[Any] = [
         Line2D(
-            [], [], color=LIGHT[style.colour], marker=style.marker, linestyle=(0, style.dashes) if style.dashes else "-"
+            [],
+            [],
+            color=LIGHT_COLORS[style.colour],
+            marker=style.marker,
+            linestyle=(0, style.dashes) if style.dashes else "-",
         )
         for style in styles
     ]
@@ -47,14 +51,14 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
         handle.set(markersize=6 * scale, linewidth=1.5 * scale)
     labels = [elide_middle(text, max_chars) for text in texts]
     for layer in plot.list_marker_layers(lines):
-        handles.append(Line2D([], [], color=LIGHT["muted"], marker=styles[0].marker, linestyle="none"))
+        handles.append(Line2D([], [], color=LIGHT_COLORS["muted"], marker=styles[0].marker, linestyle="none"))
         handles[-1].set(markersize=layer.marker_size * scale, alpha=layer.alpha)
         labels.append(layer.marker_label)
     for marker, meaning in plot.list_undrawable_marks(lines):
-        handles.append(Line2D([], [], color=LIGHT["ink"], marker=marker, markersize=8 * scale, linestyle="none"))
+        handles.append(Line2D([], [], color=LIGHT_COLORS["ink"], marker=marker, markersize=8 * scale, linestyle="none"))
         labels.append(meaning)
     if band_description := plot.describe_bands(lines):
-        handles.append(Patch(color=LIGHT["muted"], alpha=BAND_ALPHA, linewidth=0))
+        handles.append(Patch(color=LIGHT_COLORS["muted"], alpha=BAND_ALPHA, linewidth=0))
         labels.append(band_description)
     columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
     legend = figure.legend(handles, labels, loc="lower center", ncols=columns, fontsize="small", frameon=False)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 # Colour name → value, for light and dark pages. The series colours s0 to s5 are the Okabe-Ito palette, minimally
 # adjusted so that each has at least 3:1 contrast with the page and any two are at least 25 apart in CIELAB, for normal
 # vision and for simulated protanopia, deuteranopia and tritanopia.
-LIGHT = {
+LIGHT_COLORS = {
     "page": "#ffffff",
     "ink": "#1b1f24",
     "muted": "#57606a",
@@ -24,7 +24,7 @@ LIGHT = {
     "s4": "#7f4c21",
     "s5": "#2e3934",
 }
-DARK = {
+DARK_COLORS = {
     "page": "#14181d",
     "ink": "#e8eaed",
     "muted": "#9aa4af",

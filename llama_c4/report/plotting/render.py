@@ -24,8 +24,8 @@ from llama_c4.report.plotting.fonts import escape_missing_glyphs, select_font_fa
 from llama_c4.report.plotting.grouping import Line, build_lines
 from llama_c4.report.plotting.inline_svg import inline_svg
 from llama_c4.report.plotting.legend import add_legend, list_legend_labels
-from llama_c4.report.plotting.palette import LIGHT
-from llama_c4.report.plotting.spec import PAPER, POINTS_PER_INCH, TARGETS, WIDE, Layout, Plot
+from llama_c4.report.plotting.palette import LIGHT_COLORS
+from llama_c4.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, TARGETS_AXIS_LABEL, WIDE_LAYOUT, Layout, Plot
 from llama_c4.results.run_summary import RunSummary
 
 MIN_POINTS, POINTS_PER_FIGURE = 150, 6000
@@ -49,16 +49,16 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
         file_format: `png` is 1200 pixels wide with a title, for slides. `svg` and `pdf` are one paper column wide, with
             selectable text and embedded fonts.
     """
-    lines, layout = build_lines(runs), WIDE if file_format == "png" else PAPER
+    lines, layout = build_lines(runs), WIDE_LAYOUT if file_format == "png" else PAPER_LAYOUT
     texts = [formatting.escape_control_characters(text) for text in list_legend_labels(plot, lines)]
     families, missing = select_font_families(texts)
     if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
         texts = [escape_missing_glyphs(text, missing) for text in texts]
     settings = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
     image = io.BytesIO()
-    with style.context(["default", build_rc_params(layout, LIGHT) | settings]), warnings.catch_warnings():
+    with style.context(["default", build_rc_params(layout, LIGHT_COLORS) | settings]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # for SVG, matplotlib only measures the text
-        figure = _draw(plot, lines, layout, LIGHT)
+        figure = _draw(plot, lines, layout, LIGHT_COLORS)
         if file_format == "png":
             figure.suptitle(plot.title, fontsize=layout.font + 1)
         above = (2.4 if file_format == "png" else 0.5) * layout.font
@@ -70,14 +70,14 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
 def render_custom_png(title: str, draw: Callable[[Axes], None]) -> bytes:
     """Render a custom figure as a PNG in the report's style."""
     image = io.BytesIO()
-    with style.context(["default", build_rc_params(WIDE, LIGHT)]):
+    with style.context(["default", build_rc_params(WIDE_LAYOUT, LIGHT_COLORS)]):
         figure = Figure(layout="constrained")
         FigureCanvasAgg(figure)
         axes = figure.add_subplot()
         draw(axes)
         if axes.get_legend() is None:
             axes.legend(frameon=False)
-        figure.suptitle(title, fontsize=WIDE.font + 1)
+        figure.suptitle(title, fontsize=WIDE_LAYOUT.font + 1)
         figure.savefig(image, format="png", dpi=PNG_DPI, metadata={"Software": None})
     return image.getvalue()
 
@@ -116,7 +116,7 @@ def render_custom_svg(
 def _render_inline_svg(
     draw: Callable[[Mapping[str, str]], Figure], layout: Layout, *, name: str, titles: Mapping[str, str] | None = None
 ) -> Markup:
-    placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT)}
+    placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT_COLORS)}
     settings = build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
     text = io.StringIO()
     with style.context(["default", settings]):
@@ -175,14 +175,14 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
     has_wide_range = bool(budgets) and max(budgets) > MAX_LINEAR_BUDGET_RATIO * min(budgets)
     if (
-        plot.x_label == TARGETS
+        plot.x_label == TARGETS_AXIS_LABEL
         and has_wide_range
         and len({series.style_index for series in all_series if series.curve.x.any()}) > 1
     ):
         axes.set_xscale("log", nonpositive="mask")
-        axes.set_xlabel(f"{TARGETS} (log scale)")
+        axes.set_xlabel(f"{TARGETS_AXIS_LABEL} (log scale)")
     else:
-        axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE else 5))
+        axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE_LAYOUT else 5))
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.format_tick(value)))
     if plot.from_zero:
         axes.set_ylim(bottom=0)

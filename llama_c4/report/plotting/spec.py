@@ -25,14 +25,14 @@ class Layout:
     scale: float = 1.0
 
 
-TARGETS = "prediction targets consumed"
+TARGETS_AXIS_LABEL = "prediction targets consumed"
 """The default x label. A target is a predicted token."""
 
-WIDE = Layout("wide", 600, 350, 13)
-NARROW = Layout("narrow", 350, 270, 12)
-LAYOUTS = (WIDE, NARROW)
+WIDE_LAYOUT = Layout("wide", 600, 350, 13)
+NARROW_LAYOUT = Layout("narrow", 350, 270, 12)
+LAYOUTS = (WIDE_LAYOUT, NARROW_LAYOUT)
 """The layouts of the HTML report, for wide and narrow screens."""
-PAPER = Layout("paper", 252, 158, 8, 0.6)
+PAPER_LAYOUT = Layout("paper", 252, 158, 8, 0.6)
 """One paper column: 3.5 inches wide."""
 
 
@@ -108,10 +108,10 @@ class Plot:
     lower_bound: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
     build_layers: Callable[[RunSummary], tuple[Layer, ...]] = _no_layers
     is_optional: bool = False
-    x_label: str = TARGETS
+    x_label: str = TARGETS_AXIS_LABEL
     build_curves: Callable[[RunSummary], list[tuple[Layer, Curve]]] | None = None
 
-    def curves(self, run: RunSummary) -> list[tuple[Layer, Curve]]:
+    def extract_curves(self, run: RunSummary) -> list[tuple[Layer, Curve]]:
         """Extract a run's curves, omitting empty layers."""
         if self.build_curves is not None:
             return self.build_curves(run)
@@ -123,13 +123,13 @@ class Plot:
     def build_series(self, lines: Sequence[Line]) -> list[Series]:
         """Build the figure's series, with one style per line or, for a single run, per quantity."""
         if len(lines) == 1 and len(lines[0].runs) == 1:
-            run_curves = self.curves(lines[0].runs[0])
+            run_curves = self.extract_curves(lines[0].runs[0])
             return [
                 Series(index if layer.label else 0, layer, points) for index, (layer, points) in enumerate(run_curves)
             ]
         if self.build_curves is not None:
             runs = [(index, run) for index, line in enumerate(lines) for run in line.runs]
-            return [Series(index, *item) for index, run in runs for item in self.curves(run)[-1:]]
+            return [Series(index, *item) for index, run in runs for item in self.extract_curves(run)[-1:]]
         layer_groups = [
             (index, *layer_curves)
             for index, line in enumerate(lines)
@@ -154,7 +154,7 @@ class Plot:
         """Collect each layer's curves, one per run of the line."""
         by_layer: dict[tuple[str, str], tuple[Layer, list[Curve]]] = {}
         for run in line.runs:
-            for layer, points in self.curves(run):
+            for layer, points in self.extract_curves(run):
                 by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(points)
         return list(by_layer.values())
 
@@ -163,7 +163,11 @@ class Plot:
         if len(lines) == 1:
             quantities = self.build_series(lines) if len(lines[0].runs) == 1 else []
             return [(series.style_index, series.layer.label) for series in quantities if series.layer.label]
-        return [(index, line.label) for index, line in enumerate(lines) if any(self.curves(run) for run in line.runs)]
+        return [
+            (index, line.label)
+            for index, line in enumerate(lines)
+            if any(self.extract_curves(run) for run in line.runs)
+        ]
 
     def find_lower_bounds(self, lines: Sequence[Line]) -> set[tuple[float, str]]:
         """Return the runs' lower bounds, or none if the runs use different corpora."""

@@ -40,9 +40,9 @@ from llama_c4.run.hydra.output_dir import select_task_config, warn_about_dropped
 from llama_c4.run.hydra.settings import (
     JobSettings,
     check_job_settings,
-    importable_launch_directory,
     load_callbacks,
     load_job_callbacks,
+    make_launch_directory_importable,
     read_job_settings,
     read_logging,
 )
@@ -142,7 +142,7 @@ def activate_jobs(
         if is_rank_zero:
             _warn_about_late_variables(process_settings.env)
         stack.enter_context(override_environment({} if jobs[0].inherits_env else process_settings.env))
-        stack.enter_context(importable_launch_directory())
+        stack.enter_context(make_launch_directory_importable())
         if not in_sweep and is_rank_zero:
             with use_as_hydra_config(configs[0]):
                 hydra_logging = read_logging(configs[0], "hydra.hydra_logging")

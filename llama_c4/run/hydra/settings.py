@@ -26,7 +26,7 @@ from llama_c4.run.hydra.job_logging import JobLog, configure_logging, place_log_
 from llama_c4.run.hydra.output_dir import locate_output
 from llama_c4.runtime.torchrun_env import override_environment
 
-_EVENTS = [name for name in vars(Callback) if name.startswith("on_")]
+_CALLBACK_EVENTS = [name for name in vars(Callback) if name.startswith("on_")]
 _live_callbacks: WeakValueDictionary[str, Callbacks] = WeakValueDictionary()
 """Resolved `hydra.callbacks` settings → the callback instances of a sweep that is still running."""
 
@@ -108,7 +108,7 @@ def check_job_settings(full_config: DictConfig) -> None:
     config = copy.deepcopy(full_config)
     if OmegaConf.is_missing(config.hydra.runtime, "output_dir"):
         config.hydra.runtime.output_dir = str(Path("RUN").absolute())
-    with use_as_hydra_config(config), importable_launch_directory():
+    with use_as_hydra_config(config), make_launch_directory_importable():
         try:
             settings = read_job_settings(config)
         except _UnsetVariableError:  # e.g. SLURM_JOB_ID, which is set only in the job; the job repeats this check
@@ -132,7 +132,7 @@ def load_callbacks(full_config: DictConfig) -> Callbacks:
     While the caller holds the result, sweep jobs in this process that have the same callback settings use the same
     instances. A callback can therefore collect results in `on_job_end` and report them in `on_multirun_end`.
     """
-    with use_as_hydra_config(full_config), importable_launch_directory():
+    with use_as_hydra_config(full_config), make_launch_directory_importable():
         callbacks = _instantiate_callbacks(full_config)
         _live_callbacks[repr(resolve_setting(full_config, "hydra.callbacks"))] = callbacks
     return callbacks
@@ -166,14 +166,14 @@ def _instantiate_callbacks(full_config: DictConfig) -> Callbacks:
         except Exception as error:  # user code can raise anything
             reason = " ".join(str(error.__cause__ or error).split())
             raise ConfigError(f"{target}: cannot be instantiated ({reason}). Fix the name or arguments.") from error
-        if not any(hasattr(callback, event) for event in _EVENTS):
+        if not any(hasattr(callback, event) for event in _CALLBACK_EVENTS):
             raise ConfigError(f"{target}: expected a subclass of hydra.experimental.callback.Callback.")
         callbacks.callbacks.append(callback)
     return callbacks
 
 
 @contextmanager
-def importable_launch_directory() -> Iterator[None]:
+def make_launch_directory_importable() -> Iterator[None]:
     """Make modules in the current directory importable, even after `hydra.job.chdir` has left it."""
     directory = os.fspath(Path.cwd())
     is_added = directory not in sys.path

@@ -19,7 +19,7 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
-from llama_c4.config.workers import check_single_model
+from llama_c4.config.workers import check_model_selection
 from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
@@ -56,7 +56,7 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
     if not (run_dir / "config.yaml").is_file() or not list_checkpoints(run_dir):
         raise CheckpointError(f"{run_dir} is not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
     config = load_config(run_dir)
-    check_single_model(config.topology, None, source=run_dir)
+    check_model_selection(config.topology, None, source=run_dir)
     card = _build_card(run_dir, choose_subfolder(config), config)
     if (to / CHECKSUMS_FILE).is_file() and any(find_run_folders(to)):
         with FolderLock(to):

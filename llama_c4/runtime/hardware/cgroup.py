@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-PROCESS = Path("/proc/self")
+PROC_SELF_DIR = Path("/proc/self")
 
 
 def find_cgroups(controller: str) -> list[Path]:
@@ -16,8 +16,8 @@ def find_cgroups(controller: str) -> list[Path]:
             machine may have both. A folder has no limit file for a resource that its cgroup does not control.
     """
     try:
-        memberships = [line.split(":", 2) for line in (PROCESS / "cgroup").read_text().splitlines()]
-        mounts = [line.split(" - ") for line in (PROCESS / "mountinfo").read_text().splitlines()]
+        memberships = [line.split(":", 2) for line in (PROC_SELF_DIR / "cgroup").read_text().splitlines()]
+        mounts = [line.split(" - ") for line in (PROC_SELF_DIR / "mountinfo").read_text().splitlines()]
     except OSError:  # not Linux
         return []
     paths: dict[str, str] = {}

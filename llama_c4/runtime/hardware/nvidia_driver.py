@@ -9,7 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
-DEVICES = Path("/dev")
+DEV_DIR = Path("/dev")
 _GPU_ID_PATTERN = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
@@ -69,7 +69,7 @@ def parse_visible_devices(visible_devices: str) -> list[str]:
 
 def can_open_gpu() -> bool:
     """Check whether any GPU device file can be opened. A scheduler may deny this to jobs that requested no GPU."""
-    for device in (*DEVICES.glob("nvidia[0-9]*"), DEVICES / "dxg"):  # dxg: under WSL
+    for device in (*DEV_DIR.glob("nvidia[0-9]*"), DEV_DIR / "dxg"):  # dxg: under WSL
         try:
             os.close(os.open(device, os.O_RDWR))
         except OSError:

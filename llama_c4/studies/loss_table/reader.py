@@ -12,7 +12,7 @@ from llama_c4.studies.loss_table.columns import Columns, find_columns, is_known_
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.parsing import Row, build_size_error, read_rows
 from llama_c4.studies.loss_table.recipes import identify_runs, normalize_number, read_column
-from llama_c4.studies.loss_table.rows import EMPTY, list_rows, parse_number, select_runs
+from llama_c4.studies.loss_table.rows import EMPTY_CELLS, list_rows, parse_number, select_runs
 from llama_c4.studies.study import LossTable, PairingKey
 
 
@@ -91,7 +91,7 @@ def _read_count_and_sd(row: Row, columns: Columns, location: str) -> tuple[int, 
     if count is None or count < 1 or not count.is_integer():
         raise DataError(f"{location}: seeds={text[:100]!r}: expected the number of averaged runs, an integer >= 1.")
     text = "" if columns.sd is None else row.cells[columns.sd]
-    if text.lower() in (*EMPTY, "nan", "#div/0!"):  # what pandas and spreadsheets give for a single run
+    if text.lower() in (*EMPTY_CELLS, "nan", "#div/0!"):  # what pandas and spreadsheets give for a single run
         return int(count), None
     if (sd := parse_number(text)) is None or sd < 0:
         raise DataError(f"{location}: sd={text[:100]!r}: expected a standard deviation >= 0, or an empty cell.")

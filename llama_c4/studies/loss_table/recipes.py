@@ -16,7 +16,7 @@ from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.results.labels import MAX_LABEL_KEYS
 from llama_c4.studies.loss_table.columns import Columns, find_config_key, normalize
 from llama_c4.studies.loss_table.parsing import Row, format_cell
-from llama_c4.studies.loss_table.rows import EMPTY, NUMBER, parse_number
+from llama_c4.studies.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number
 from llama_c4.studies.run_table import GENERATED_SUFFIX
 
 _SEPARATE_HINT = "--recipe-column can separate them"
@@ -26,7 +26,7 @@ _RUN_LENGTH_HEADING = re.compile(r"(train |trainer )?((global )?step|update|epoc
 _VERSION_PATTERN = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
 # Versions (v1.10, 2.1.10) and digits followed by letters (hashes, 20m) are text.
 _NUMBER_IN_NAME = re.compile(
-    rf"(?<![A-Za-z\d.])(?!v\d)([A-Za-z]*|[A-Za-z][\w.]{{0,80}}=-?)((?>{NUMBER}))(?![A-Za-z\d.])"
+    rf"(?<![A-Za-z\d.])(?!v\d)([A-Za-z]*|[A-Za-z][\w.]{{0,80}}=-?)((?>{NUMBER_PATTERN}))(?![A-Za-z\d.])"
 )
 
 
@@ -208,7 +208,7 @@ def _read_names_and_seeds(
         if "differs in" in columns.header:
             name = f"{name} {row.cells[columns.header.index('differs in')]}"
         names.append(name.strip())
-        seeds.append(seed if data_seed.lower() in (*EMPTY, seed) else f"{seed}/{data_seed}")
+        seeds.append(seed if data_seed.lower() in (*EMPTY_CELLS, seed) else f"{seed}/{data_seed}")
     return _unify_spellings(names), _unify_spellings(seeds)
 
 
@@ -238,7 +238,7 @@ def _choose_prefix(index: int, indices: Sequence[int], header: list[str], values
 def _append_setting(label: str, prefix: str, value: str, over: str | None) -> str:
     """Add a setting to a recipe name, unless the name already has it with the same value."""
     label, prefix = _expand_key(label, over), _expand_key(prefix, over)
-    present = prefix and re.search(rf"(?:^|[ ,]){re.escape(prefix)}({NUMBER})", label)
+    present = prefix and re.search(rf"(?:^|[ ,]){re.escape(prefix)}({NUMBER_PATTERN})", label)
     if present and (number := parse_number(value)) is not None and f"{float(present[1]):g}" == f"{number:g}":
         return label
     return f"{label} {prefix}{value or 'null'}".strip()

@@ -9,13 +9,13 @@ from pathlib import Path
 from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.formatting import MISSING, format_count
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
 from llama_c4.stats.t_tests import infer_rounding_step
 from llama_c4.studies.loss_table.columns import Columns, normalize
 from llama_c4.studies.loss_table.parsing import Row
 
-NUMBER = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d{1,3})?"
-EMPTY = {"", "-", "--", MISSING, "—", "na", "n/a", "#n/a", "<na>", "null", "none"}
+NUMBER_PATTERN = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d{1,3})?"
+EMPTY_CELLS = {"", "-", "--", MISSING_VALUE_TEXT, "—", "na", "n/a", "#n/a", "<na>", "null", "none"}
 _NOT_FINITE = re.compile(r"[-+]?(nan|inf|infinity)|diverged")
 _STATUSES = {
     "finished": "finished|completed?|done|ok|success(ful)?|succeeded|pass(ed)?|keep|kept|discard(ed)?|true|yes",
@@ -34,7 +34,7 @@ _MAX_LISTED = 10
 def parse_number(text: str) -> float | None:
     """Parse a number with a decimal point or comma; return None for any other text."""
     text = text.replace(",", ".")
-    return float(text) if re.fullmatch(f"[-+]?{NUMBER}", text) else None
+    return float(text) if re.fullmatch(f"[-+]?{NUMBER_PATTERN}", text) else None
 
 
 def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row], list[float], list[str]]:
@@ -127,7 +127,7 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
         cells = dict(zip(columns.header, row.cells, strict=True))
         if cells.get("evaluated update") == cells.get("update"):
             text = cells.get("evaluated loss", "")
-    if text in EMPTY:
+    if text in EMPTY_CELLS:
         return "no loss; write nan if the run diverged"
     if text.endswith("*") and columns.header[columns.loss] == "final loss":
         return "loss of a checkpoint that may not be the last"
@@ -164,7 +164,7 @@ def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
         lines = {line for line, cells in rows if line in lines and _is_aggregate(cells[columns.loss], losses)}
     has_numeric_seeds = any(parse_number(row.cells[seed_column]) is not None for row in rows)
     for line, cells in rows:
-        if cells[seed_column].lower() in EMPTY:
+        if cells[seed_column].lower() in EMPTY_CELLS:
             label = " ".join(cell for index, cell in enumerate(cells) if index in label_columns)
             is_summary = not label.strip() or _has_summary_keyword(label)
         else:  # if the seeds are numbers, any text in the seed column marks a summary, whatever its language

@@ -17,7 +17,7 @@ from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe
-from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, read_run, scan
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, read_run, scan
 from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
 from llama_c4.stats.seed_variance import Noise, estimate_pooled_noise
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
@@ -418,7 +418,7 @@ def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -
             return None
         unused = {int(seed) for seed in baseline_seeds if seed.isdecimal()} - set(seeds)
         seed = min(unused, default=max(seeds) + 1)
-        config = load_config(recipe.runs[0].path, [f"{SEED}={seed}", f"{DATA_SEED}=null"])
+        config = load_config(recipe.runs[0].path, [f"{SEED_KEY}={seed}", f"{DATA_SEED}=null"])
         return [*to_overrides(config), format_override("run.output_dir", str(recipe.folder))]
     except ConfigError:
         return None

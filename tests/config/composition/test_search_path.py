@@ -156,7 +156,7 @@ def test_headers_and_encodings_are_accepted(saved: str, folder: Path) -> None:
 def test_unsupported_encoding_is_reported(folder: Path) -> None:
     for encoding, part in {"latin-1": "line 7 is not UTF-8", "utf-16-le": ".*UTF-16"}.items():
         (folder / "experiment" / "mine.yaml").write_bytes(f"{TEXT}# für später\n".encode(encoding))
-        with pytest.raises(ConfigError, match=rf"mine\.yaml: {part}.*as UTF-8"):
+        with pytest.raises(ConfigError, match=rf"mine\.yaml:? {part}.*as UTF-8"):
             compose_config(["--config-dir=my conf", "experiment=mine"])
 
 

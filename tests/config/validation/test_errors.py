@@ -166,7 +166,7 @@ BROKEN_PACKED: list[tuple[list[str], list[str]]] = [
     (["topology.adaptive_consensus=[1]"], ["topology.adaptive_consensus=[1]", "null or a mapping"]),
     (
         ["topology.adaptive_consensus={start_frac:0.5,p:1}", f"{POWER}=2"],
-        [f"{POWER}=2: topology.adaptive_consensus={{start_frac:0.5,p:1}}", "Remove one"],
+        [f"{POWER}=2: conflicts with topology.adaptive_consensus={{start_frac:0.5,p:1}}", "Remove one"],
     ),
     (
         ["optim.lr=[1,2,3,-4]"],
@@ -320,14 +320,14 @@ BROKEN_FILES = {
     "off": ("defaults: [override /dynamics: off]\n", "composed"),
     "dots": ("optim.lr: 1e-3\ntraining.total_tokens: 65536\noptim:\n  beta2: 0.9\n", "composed"),
     "twice": ("optim.lr: 1e-3\noptim:\n  lr: 2\n", "optim.lr is set twice"),
-    "list": ("# @package _global_\n- 1\n", "list.yaml: contains no settings"),
+    "list": ("# @package _global_\n- 1\n", "list.yaml contains no settings"),
     "text": ("# @package _global_\noptim: [\n", "line 3"),
     "quotes": (
         'logging:\n  log_every: "10"\n',
         'logging.log_every="10": expected an integer > 0. The quotes',
     ),
     "place": ("optim:\n  lr: 0.1\n", "composed"),
-    "empty": ("", "empty.yaml: contains no settings"),
+    "empty": ("", "empty.yaml contains no settings"),
     "nothing": ("# @package _global_\n", "composed"),
     "latin": ("# @package _global_\n# für später\n", "latin.yaml: line 2 is not UTF-8"),
 }

@@ -11,22 +11,24 @@ from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 
 BASES = [[], ["model=50m"], ["experiment=demo"], ["topology=packed4_awc"], ["trainer=full_batch"]]
 BASES += [["lr_schedule=cosine_5pct"], ["training.total_updates=null", "training.epoch_updates=null"]]
-VALUES = {key: "0.5" if key.endswith(("parameter", "fraction")) else "8192" for k in ALTERNATIVES.values() for key in k}
+VALUES = {
+    key: "0.5" if key.endswith(("parameter", "fraction")) else "8192" for k in EXCLUSIVE_KEYS.values() for key in k
+}
 
 
 def given(config: RunConfig, quantity: str) -> dict[str, float]:
     """Return the non-null keys among a quantity's alternatives."""
-    return {key: value for key in ALTERNATIVES[quantity] if (value := attrgetter(key)(config)) is not None}
+    return {key: value for key in EXCLUSIVE_KEYS[quantity] if (value := attrgetter(key)(config)) is not None}
 
 
 @pytest.mark.parametrize("base", BASES, ids=" ".join)
-@pytest.mark.parametrize("quantity", ALTERNATIVES)
+@pytest.mark.parametrize("quantity", EXCLUSIVE_KEYS)
 def test_override_displaces_the_preset_alternative(base: list[str], quantity: str) -> None:
-    for key in ALTERNATIVES[quantity]:
+    for key in EXCLUSIVE_KEYS[quantity]:
         kept = [override for override in base if not override.startswith(f"{key}=")]
         config = compose_config([*kept, f"{key}={VALUES[key]}"])
         assert given(config, quantity) == {key: float(VALUES[key])}
@@ -51,9 +53,9 @@ def test_a_tokenizer_without_revisions_displaces_the_one_of_the_preset(tmp_path:
     assert len(caught.value.messages) == 1
 
 
-@pytest.mark.parametrize("quantity", ALTERNATIVES)
+@pytest.mark.parametrize("quantity", EXCLUSIVE_KEYS)
 def test_two_overridden_alternatives_are_rejected(quantity: str) -> None:
-    first, second = ALTERNATIVES[quantity][:2]
+    first, second = EXCLUSIVE_KEYS[quantity][:2]
     with pytest.raises(ConfigError, match=f"{first}=.* and {second}=.*all but one"):
         compose_config([f"{first}={VALUES[first]}", f"{second}={VALUES[second]}"])
 

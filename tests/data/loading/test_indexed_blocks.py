@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from llama_c4.data.batch import IGNORED
+from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.data.cache import Shard, TokenCache, TokenSplit
 from llama_c4.data.loading.indexed_blocks import InMemoryBlocks, count_blocks_with_remainder, read_blocks
 from tests.data.small_cache import CONTEXT_LENGTH, VALIDATION_TOKENS, small_tokens, write_cache
@@ -25,7 +25,7 @@ def split(tmp_path_factory: pytest.TempPathFactory) -> TokenSplit:
 
 def reference_block(tokens: np.ndarray, block: int, context_length: int) -> tuple[list[int], list[int]]:
     """Build the inputs and targets of a block, position by position."""
-    inputs, targets = [0] * context_length, [IGNORED] * context_length
+    inputs, targets = [0] * context_length, [IGNORE_INDEX] * context_length
     for offset in range(context_length):
         index = block * context_length + offset
         if index + 1 < len(tokens):
@@ -40,13 +40,13 @@ def test_all_blocks_in_order_have_the_exact_targets_and_count(split: TokenSplit)
     expected = [reference_block(tokens, block, CONTEXT_LENGTH) for block in range(8)]
     assert batch.tokens.tolist() == [inputs for inputs, _ in expected]
     assert batch.targets.tolist() == [targets for _, targets in expected]
-    assert batch.num_targets == int((batch.targets != IGNORED).sum()) == 29
+    assert batch.num_targets == int((batch.targets != IGNORE_INDEX).sum()) == 29
 
 
 def test_full_blocks_have_no_padding(split: TokenSplit) -> None:
     batch = read_blocks(split, range(7), context_length=CONTEXT_LENGTH, device=CPU)
     assert batch.num_targets == 28
-    assert bool((batch.targets != IGNORED).all())
+    assert bool((batch.targets != IGNORE_INDEX).all())
 
 
 def test_padded_last_block_has_input_0_and_target_minus_100(split: TokenSplit) -> None:
@@ -71,7 +71,7 @@ def test_any_block_selection_matches_the_reference(
     expected = [reference_block(tokens, block, context_length) for block in indices]
     assert batch.tokens.tolist() == [inputs for inputs, _ in expected]
     assert batch.targets.tolist() == [targets for _, targets in expected]
-    assert batch.num_targets == sum(target != IGNORED for _, targets in expected for target in targets)
+    assert batch.num_targets == sum(target != IGNORE_INDEX for _, targets in expected for target in targets)
 
 
 @pytest.mark.parametrize(("num_tokens", "blocks"), [(0, 0), (1, 0), (2, 1), (5, 1), (6, 2), (9, 2)])
@@ -91,7 +91,7 @@ def test_c4_validation_block_count() -> None:
 
 @pytest.mark.parametrize("indices", [[8], [-1], [0, 9]])
 def test_out_of_range_block_is_rejected(split: TokenSplit, indices: list[int]) -> None:
-    with pytest.raises(IndexError, match="8 blocks of the validation"):
+    with pytest.raises(IndexError, match="8 sequences of the validation"):
         read_blocks(split, indices, context_length=CONTEXT_LENGTH, device=CPU)
 
 

@@ -219,7 +219,7 @@ def test_state_is_scalar_and_excludes_prefetch(cache: TokenCache) -> None:
         ({"shuffle_group_size": 2.0}, r"data\.shuffle_group_size is 2 in this run and 2\.0"),
         ({"seed": 4}, r"runtime\.seed is 3 in this run and 4"),
         ({"seed": None}, r"runtime\.seed is 3 in this run and None"),
-        ({"cursor": 29}, "cursor 29 .* 28 blocks"),
+        ({"cursor": 29}, "cursor 29 .* 28 sequences"),
         ({"cursor": -1}, "cursor -1"),
         ({"cursor": True}, "cursor True"),
         ({"prefetch": True}, "keys: prefetch"),
@@ -263,7 +263,7 @@ def test_excessive_budget_error_suggests_sufficient_values(cache: TokenCache) ->
     build(cache, markov(cache), BLOCKS).close()
     with pytest.raises(DataError) as caught:
         build(cache, markov(cache), BLOCKS + 1)
-    assert re.search(r"29 blocks of 4 targets.* 129 training tokens \w+ 28", str(caught.value))
+    assert re.search(r"29 sequences of 4 targets.* 129 training tokens \w+ 28", str(caught.value))
     assert "data.train_tokens=133" in str(caught.value)  # group 5 ends at token 131, its look-ahead is token 132
     assert "training.total_tokens=112" in str(caught.value)
 
@@ -271,7 +271,7 @@ def test_excessive_budget_error_suggests_sufficient_values(cache: TokenCache) ->
 def test_exhausted_source_includes_its_partial_last_group(tmp_path: Path) -> None:
     ended = write_cache(tmp_path / "cache", complete=True)
     build(ended, markov(ended), 32).close()
-    with pytest.raises(DataError, match=r"33 blocks of 4 targets.* 129 training tokens \w+ 32"):
+    with pytest.raises(DataError, match=r"33 sequences of 4 targets.* 129 training tokens \w+ 32"):
         build(ended, markov(ended), 33)
 
 
@@ -502,7 +502,7 @@ def test_interruption_while_waiting_for_the_next_group_ends_the_thread(
 def test_out_of_range_positions_are_rejected_and_leave_the_stream_usable(
     stream: ShuffledStream, first: int, count: int
 ) -> None:
-    with pytest.raises(ValueError, match="the stream has 28 blocks"):
+    with pytest.raises(ValueError, match="the loader has 28"):
         stream.batch(first, count)
     assert stream.batch(27, 1).num_targets == 4
 

@@ -81,7 +81,7 @@ def test_order_depends_on_the_budget_so_a_changed_budget_is_rejected(cache: Toke
     assert short.capacity == 20
     assert sorted(read_block_indices(short, 0, 20)) == list(range(20))
     assert read_block_indices(long, 0, 20) != read_block_indices(short, 0, 20)
-    with pytest.raises(CheckpointError, match=r"budget in blocks.* is 30 in this run and 20 in the checkpoint"):
+    with pytest.raises(CheckpointError, match=r"budget in sequences.* is 30 in this run and 20 in the checkpoint"):
         long.check_state(short.state_dict(4))
 
 
@@ -112,5 +112,5 @@ def test_loaders_reject_each_others_state(cache: TokenCache) -> None:
 def test_excessive_budget_error_suggests_sufficient_tokens(cache: TokenCache) -> None:
     data = markov(cache, loader="v1", shuffle_group_size=None, buffer_size_mib=1, prefetch=False)
     build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=BLOCKS, device=CPU).close()
-    with pytest.raises(DataError, match=r"31 blocks .* 30\..*data\.train_tokens=4063233"):
+    with pytest.raises(DataError, match=r"31 sequences .* 30\..*data\.train_tokens=4063233"):
         build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=31, device=CPU)

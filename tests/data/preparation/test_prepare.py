@@ -16,7 +16,7 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig, MarkovConfig
-from llama_c4.data.cache import MANIFEST, TokenCache
+from llama_c4.data.cache import MANIFEST_FILE, TokenCache
 from llama_c4.data.preparation import text as text_preparation
 from llama_c4.data.preparation import text_split
 from llama_c4.data.preparation.prepare import prepare
@@ -395,6 +395,6 @@ def test_cache_has_two_bytes_per_token_plus_metadata(data: C4FilesConfig) -> Non
     tokens = cache.train.num_tokens + cache.validation.num_tokens
     assert sum(map(len, shard_bytes(cache).values())) == 2 * tokens
     assert sorted(path.name for path in cache.path.iterdir()) == sorted(
-        [*shard_bytes(cache), MANIFEST, "places.json", "provenance.json", "tokenizer.json"]
+        [*shard_bytes(cache), MANIFEST_FILE, "places.json", "provenance.json", "tokenizer.json"]
     )
-    assert json.loads((cache.path / MANIFEST).read_text()) == cache.manifest
+    assert json.loads((cache.path / MANIFEST_FILE).read_text()) == cache.manifest

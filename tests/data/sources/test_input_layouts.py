@@ -24,7 +24,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache, find_source_changes
 from llama_c4.data.preparation import text as text_preparation
 from llama_c4.data.preparation.partial_cache import WorkingFolder
-from llama_c4.data.provenance import PROVENANCE, read_provenance
+from llama_c4.data.provenance import PROVENANCE_FILE, read_provenance
 from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.run.data_checks import open_run_inputs
@@ -169,7 +169,7 @@ def test_edited_local_dataset_is_rejected() -> None:
 
 def test_legacy_cache_of_a_newer_dataset_warns(capsys: Capture) -> None:
     write_rows("train.jsonl", "val.jsonl")
-    (prepare(*HUB).path / PROVENANCE).unlink()
+    (prepare(*HUB).path / PROVENANCE_FILE).unlink()
     os.utime("in/val.jsonl", (2**32, 2**32))
     prepare(*HUB)
     assert "val.jsonl is newer" in capsys.readouterr().err
@@ -189,7 +189,7 @@ def test_legacy_cache_keeps_its_split_and_warns(monkeypatch: pytest.MonkeyPatch,
     with monkeypatch.context() as patch:
         patch.setattr(text_preparation, "is_legacy", lambda _: True)
         old = prepare(*FILES, "data.train_tokens=700")
-    (old.path / PROVENANCE).unlink()
+    (old.path / PROVENANCE_FILE).unlink()
     assert prepare(*FILES, "data.train_tokens=700").identity == old.identity
     extended = prepare(*FILES)
     assert old.identity in extended.ancestors and extended.train.num_documents == 38
@@ -329,7 +329,7 @@ def test_version_0_1_preparation_resumes_only_if_its_splits_are_unchanged(source
         write_rows(f"{name}.jsonl")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):
         patch.setattr(text_preparation, "is_legacy", lambda _: True)
-        patch.setattr(text_preparation, "_file_signature", lambda _: {})
+        patch.setattr(text_preparation, "_compute_file_signature", lambda _: {})
         patch.setattr(WorkingFolder, "publish", lambda *_: 1 / 0)
         prepare(*source)
     resets, reset = [], WorkingFolder.reset

@@ -79,11 +79,11 @@ def test_binary_parquet_column_is_read_as_text(tmp_path: Path) -> None:
     column = pyarrow.array([b"caf\xe9"], pyarrow.binary())
     called_text = pyarrow.Array.from_buffers(pyarrow.string(), 1, column.buffers())
     parquet.write_table(pyarrow.table({"text": called_text}), tmp_path / "wrong")
-    with pytest.raises(DataError, match=r"wrong: .* not UTF-8"):
+    with pytest.raises(DataError, match=r"wrong contains .* not UTF-8"):
         read_texts(tmp_path / "wrong")
     twice = pyarrow.Table.from_arrays([pyarrow.array(TEXTS)] * 2, names=["text", "text"])
     parquet.write_table(twice, tmp_path / "twice")
-    with pytest.raises(DataError, match=r"twice: .*several columns .*text"):
+    with pytest.raises(DataError, match=r"twice has several columns .*text"):
         read_texts(tmp_path / "twice")
 
 
@@ -141,14 +141,14 @@ def test_separator_line_splits_plain_text(tmp_path: Path) -> None:
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\n", "a Git LFS pointer.* `git lfs pull`"),
         ("a.docx", b"PK\x03\x04\x14\x00", "a zip archive or an office document"),
         ("a.bin", b"\x7fELF\x02\x01\x01\x00\x00", "neither text nor a known archive"),
-        ("a.txt", gzip.compress(b"\x7fELF\x02\x01\x01\x00\x00", mtime=0), "neither text nor"),
+        ("a.txt", gzip.compress(b"\x7fELF\x02\x01\x01\x00\x00", mtime=0), "binary data"),
         ("a.csv", b"id,text\n", "table.*parquet"),
         ("a.csv.gz", gzip.compress(b"id,text\n", mtime=0), "table.*parquet"),
         ("a.jsonl.xz", lzma.compress(b""), "archive of an empty file"),
     ],
 )
 def test_non_text_file_is_rejected_by_name(tmp_path: Path, name: str, content: bytes, message: str) -> None:
-    with pytest.raises(DataError, match=rf"{name}: .*{message}"):
+    with pytest.raises(DataError, match=rf"{name}:? .*{message}"):
         read_texts(write_file(tmp_path / name, content), TextFormat(plain=True))
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from llama_c4.data.batch import IGNORED, Batch
-from llama_c4.dynamics.estimators.line_probe import POINTS, Line, probe_blocks, probe_line
+from llama_c4.data.batch import IGNORE_INDEX, Batch
+from llama_c4.dynamics.estimators.line_probe import STEP_MULTIPLES, Line, probe_blocks, probe_line
 from llama_c4.dynamics.flat_params import by_tensor
 from llama_c4.dynamics.objective import Objective, ProbeSet
 
@@ -26,7 +26,7 @@ class Polynomials(nn.Module):
     def token_losses(self, tokens: Tensor, targets: Tensor) -> Tensor:
         value = sum(c * self.x**k for k, c in enumerate(self.coefficients, start=1))
         losses = (targets + 1) * value + self.x * self.y / 2
-        return torch.where(targets == IGNORED, math.nan, losses)
+        return torch.where(targets == IGNORE_INDEX, math.nan, losses)
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         return self.token_losses(tokens, targets).nansum()
@@ -34,7 +34,7 @@ class Polynomials(nn.Module):
 
 def objective(model: nn.Module) -> Objective:
     """Build ragged batches with labels 0 to 3 and two ignored targets."""
-    first, second = torch.tensor([[0, 1], [2, IGNORED], [3, 3]]), torch.tensor([[1, IGNORED]])
+    first, second = torch.tensor([[0, 1], [2, IGNORE_INDEX], [3, 3]]), torch.tensor([[1, IGNORE_INDEX]])
     batches = (Batch(torch.zeros_like(first), first, 5), Batch(torch.zeros_like(second), second, 1))
     return Objective(model, ProbeSet("labels", batches))
 
@@ -50,7 +50,7 @@ def measure(*coefficients: float, direction: tuple[float, float] = (1.0, 0.0)) -
 
 def test_changes_are_means_over_valid_targets() -> None:
     line, _ = measure(-1.0, 1.2, -0.15)
-    expected = [FACTOR * (-a + 1.2 * a**2 - 0.15 * a**3) for a in POINTS]
+    expected = [FACTOR * (-a + 1.2 * a**2 - 0.15 * a**3) for a in STEP_MULTIPLES]
     np.testing.assert_allclose(line.changes, expected, rtol=1e-12)
 
 
@@ -66,7 +66,7 @@ def test_cubic_is_fitted_exactly_but_not_by_a_parabola(degree: int) -> None:
 
 def test_a_minimum_beyond_the_grid_is_not_extrapolated() -> None:
     fit = measure(-1.0, 0.1)[0].fit(3)
-    assert fit.is_beyond_grid and fit.a_star == POINTS[-1]
+    assert fit.is_beyond_grid and fit.a_star == STEP_MULTIPLES[-1]
 
 
 def test_ascent_is_detected() -> None:

@@ -51,7 +51,7 @@ def test_density_matches_dense_eigenvalues() -> None:
     above = density.mean(lambda nodes: (nodes > 1.0).double())
     assert abs(above.value - float((values > 1.0).double().mean())) < 3 * above.error
     grid = torch.linspace(-2, 2, 9, dtype=torch.float64)
-    curve, error = density.smoothed(grid, width=0.5)
+    curve, error = density.smooth(grid, width=0.5)
     normal = torch.distributions.Normal(values, 0.5)
     expected = torch.stack([normal.log_prob(x).exp().mean() for x in grid])
     assert ((curve - expected).abs() < 4 * error + 1e-3).all()
@@ -60,4 +60,4 @@ def test_density_matches_dense_eigenvalues() -> None:
 def test_a_single_sample_has_no_error() -> None:
     assert math.isnan(trace(Dense(torch.eye(3)), samples=1).error)
     density = spectral_density(Dense(torch.eye(3)), samples=1, steps=2)
-    assert density.smoothed(torch.zeros(1, dtype=torch.float64), width=1.0)[1].isnan().all()
+    assert density.smooth(torch.zeros(1, dtype=torch.float64), width=1.0)[1].isnan().all()

@@ -24,7 +24,7 @@ def test_rows_use_mean_loss_and_are_sorted_by_index() -> None:
     rows = MicroBatchRows()
     for index, num_targets in ((1, 3), (2, 0), (0, 2)):
         add(rows, index, num_targets)
-    table = rows.table()
+    table = rows.compute_stats()
     assert table is not None and table.num_targets.tolist() == [2, 3]  # the empty micro-batch is omitted
     assert table.losses.tolist() == [3.0, 2.0]
     squares = [[float((g / n).square().sum()) for g in gradients(index)] for index, n in ((0, 2), (1, 3))]
@@ -40,16 +40,16 @@ def test_rows_resume_mid_update() -> None:
         if index == 1:
             second.load_state_dict(first.state_dict(), CPU)
     add(second, 2, 2)
-    expected, resumed = first.table(), second.table()
+    expected, resumed = first.compute_stats(), second.compute_stats()
     assert expected is not None and resumed is not None
     np.testing.assert_array_equal(expected.squared_norms, resumed.squared_norms)
 
 
 def test_partially_observed_update_has_no_rows() -> None:
     rows = MicroBatchRows()
-    assert rows.table() is None
+    assert rows.compute_stats() is None
     add(rows, 1, 2)
-    table = rows.table()
+    table = rows.compute_stats()
     assert table is not None and len(table) == 0
     rows.clear()
-    assert rows.table() is None
+    assert rows.compute_stats() is None

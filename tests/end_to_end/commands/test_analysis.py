@@ -282,7 +282,7 @@ def test_corrupt_checkpoint_is_skipped_unless_requested(
     args = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=1", "analysis.updates=1"]
     assert main(["analyse", str(run), "--at", "15", *args]) == 0
     output = capsys.readouterr()
-    assert "epoch-0003 (update 15" in output.out and f"{truncated}: truncated" in output.err
+    assert "epoch-0003 (update 15" in output.out and f"{truncated} is truncated" in output.err
     assert main(["analyse", str(run), "--at", "10,15", *args]) == 2
     error = capsys.readouterr().err
     assert f"--at=10: {run}" in error and "updates 15, 20" in error and str(altered) in error
@@ -303,7 +303,7 @@ def test_unseen_epoch_starts_after_all_shards_read_in_training(overrides: list[s
     # 140 blocks of 16 targets end in the third group of two shards with 512 tokens each, which ends with block 192.
     unread = read_blocks(cache.train, range(192, 256), context_length=16, device=torch.device("cpu"))
     unread_rows = {tuple(row) for row in unread.tokens.tolist()}
-    rows = [tuple(row) for batch in epoch.blocks(8) for row in batch.tokens.tolist()]
+    rows = [tuple(row) for batch in epoch.iter_blocks(8) for row in batch.tokens.tolist()]
     assert len(rows) == 35 and len(set(rows)) == 35 and set(rows) <= unread_rows
     assert rows == [
         tuple(row) for i in range(epoch.num_batches) for b in epoch.batch(i, 3) for row in b.tokens.tolist()

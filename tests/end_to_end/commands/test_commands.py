@@ -221,13 +221,13 @@ def test_commands_find_a_run_by_its_listed_name(
     assert "outputs/again/micro, outputs/study/micro" in capsys.readouterr().err
     (tmp_path / name).mkdir()  # an existing path takes precedence over a run name
     assert main(["evaluate", name]) == 2
-    assert capsys.readouterr().err.startswith(f"{name}: ")
+    assert capsys.readouterr().err.startswith((f"{name}: ", f"{name} "))
 
 
 def test_missing_run_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     for command in (["evaluate"], ["analyse"], ["export", "--to", "x"]):
         assert main([*command, "no/such/run"]) == 2
-        assert "no/such/run: no such run" in capsys.readouterr().err
+        assert "no/such/run does not exist" in capsys.readouterr().err
 
 
 def test_train_py_without_dependencies_suggests_the_virtual_environment() -> None:

@@ -10,7 +10,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.profiling.records import RECORDS, add_record
+from llama_c4.profiling.records import BENCHMARKS_FILE, add_record
 from llama_c4.run.build import check_tuning, describe_tuning_setup
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.campaign.slots import write_run
@@ -70,15 +70,15 @@ def test_benchmark_throughput_is_used_only_for_matching_machine_and_settings(
         (matching, "another", 2.0),
     ):
         result = {"status": "measured", "targets_per_second": rate, "tuned_for": machine}
-        add_record(RECORDS, micro, settings, result)
-    with RECORDS.open("ab") as file:
+        add_record(BENCHMARKS_FILE, micro, settings, result)
+    with BENCHMARKS_FILE.open("ab") as file:
         file.write(b'{"benchmark": "tr')  # a partial line from a killed writer
     assert main(["preflight", *micro]) == 0
     assert "448" in capsys.readouterr().out.splitlines()[1]
     budget = ["training.total_tokens=1920", "training.epoch_tokens=1920"]
     assert main(["preflight", *micro, "topology=packed4_awc", "training.batch_tokens=192", *budget]) == 0
     assert "unknown" in capsys.readouterr().out.splitlines()[1]
-    RECORDS.write_text("notes\n" + RECORDS.read_text())
+    BENCHMARKS_FILE.write_text("notes\n" + BENCHMARKS_FILE.read_text())
     assert main(["preflight", *micro]) == 2
     assert "benchmarks.jsonl, line 1: " in capsys.readouterr().err
 
@@ -89,7 +89,7 @@ def test_measure_runs_and_records_a_benchmark(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["preflight", "--measure", *micro]) == 0
-    assert "benchmark on this machine" in capsys.readouterr().out and RECORDS.is_file()
+    assert "benchmark on this machine" in capsys.readouterr().out and BENCHMARKS_FILE.is_file()
 
 
 def test_run_too_large_to_measure_reports_hints_and_other_errors(

@@ -99,7 +99,7 @@ def test_evaluation_jobs_match_the_direct_command(outputs: Path, capsys: pytest.
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        (["evaluate", "outputs/a", "outputs/c"], "outputs/c: no such run"),
+        (["evaluate", "outputs/a", "outputs/c"], "outputs/c does not exist"),
         (["evaluate", "outputs/a", "data.cache_dir=nowhere"], "nowhere"),
         (["evaluate", "outputs/a", "--jobs", "0"], "--jobs=0"),
         (["evaluate", "outputs/a", "launch.gpus=1000"], "gpus=1000"),

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, parse_analysis_config, parse_at
+from llama_c4.analysis.settings import ANALYSIS_GROUP, ANALYSIS_KEYS, parse_analysis_config, parse_at
 from llama_c4.campaign.candidates import compose_candidates
 from llama_c4.campaign.definition import load_definition
 from llama_c4.campaign.driver import build_stages
@@ -97,7 +97,7 @@ def check_llama_c4(words: list[str], run: Path) -> None:
         args.rest = rest
         _, rest = read_job_settings(args, split_paths_and_overrides(args)[1])
     if args.command == "analyse":
-        words, others = GROUP.split(rest)
+        words, others = ANALYSIS_GROUP.split(rest)
         assert all(word.startswith(ANALYSIS_KEYS) for word in others)
         parse_analysis_config(words)
         parse_at(args.at)

@@ -177,7 +177,7 @@ def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path,
 def test_rejected_pack_leaves_no_folder(lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path) -> None:
     together = jobs(micro_cache, tmp_path / "packed", "training.total_tokens=22400", lanes=lanes)
     if len(lanes) > 1:
-        with pytest.raises(DataError, match="1400 blocks"):
+        with pytest.raises(DataError, match="1400 sequences"):
             run_pack(together)
     else:
         assert run_pack(together) == {"a": 2}

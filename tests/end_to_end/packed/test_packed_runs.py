@@ -184,10 +184,10 @@ def test_epoch_checkpoint_files_can_be_evaluated_unless_corrupt(
     data = weights.read_bytes()
     weights.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
     assert main(["evaluate", str(folder)]) == 2
-    assert re.search(rf"{re.escape(str(weights))}: .*sha256", capsys.readouterr().err)
+    assert re.search(rf"{re.escape(str(weights))} .*sha256", capsys.readouterr().err)
     weights.unlink()
     assert main(["evaluate", str(folder), "--worker", "0"]) == 2
-    assert re.search(rf"{re.escape(str(weights))}: .*missing", capsys.readouterr().err)
+    assert re.search(rf"{re.escape(str(weights))} is missing", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.data.fixed_set_files import open_fixed_set
-from llama_c4.published.dataset_card import ANALYSES
+from llama_c4.published.dataset_card import ANALYSIS_DESCRIPTIONS
 from llama_c4.run.inference import load
 from llama_c4.run.published import export_run
 from llama_c4.run.published.export_run import choose_subfolder
@@ -120,7 +120,7 @@ def test_published_run_can_be_evaluated_and_analysed(
     assert main(["export", str(published / "full_batch"), "--as", "dataset", "--to", "again"]) == 0
     analyses = Path("again", "full_batch", "posthoc_curvature")
     (record,) = (json.loads(file.read_text()) for file in analyses.glob("step_000002/*.json"))
-    assert all(f"`{key}`" in (analyses / "README.md").read_text() and key in record for key in ANALYSES)
+    assert all(f"`{key}`" in (analyses / "README.md").read_text() and key in record for key in ANALYSIS_DESCRIPTIONS)
 
 
 def test_run_published_without_resume_state_evaluates_but_cannot_resume(
@@ -149,7 +149,7 @@ def test_removed_checkpoint_is_skipped(
         assert f"(update {update}): subset" in capsys.readouterr().out
         shutil.rmtree(Path("part", "checkpoints", f"step_{update:06d}"))
     assert main(["evaluate", "part"]) == 2
-    assert "part: a published run without weights" in capsys.readouterr().err
+    assert "part contains metrics but no weights" in capsys.readouterr().err
 
 
 def test_published_run_resumes_bit_exactly(run: Path, published: Path, tmp_path: Path) -> None:
@@ -282,7 +282,7 @@ def test_names_render_literally_in_exported_cards(run: Path, tmp_path: Path, sub
 def test_invalid_dataset_exports_are_rejected(run: Path, published: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for args, reason in (
         ([str(run), "--to", str(published)], "already exists"),
-        ([str(run / "nothing"), "--to", str(run / "x")], f"{run / 'nothing'}: "),
+        ([str(run / "nothing"), "--to", str(run / "x")], f"{run / 'nothing'} "),
         ([str(run), "--to", str(run / "x"), "--update", "3"], "--update: "),
     ):
         assert main(["export", *args, "--as", "dataset"]) == 2

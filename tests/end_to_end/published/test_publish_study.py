@@ -44,5 +44,5 @@ def test_empty_folder_and_corrupt_runs_are_rejected(tmp_path: Path, capsys: pyte
     assert "no run folder" in capsys.readouterr().err
     (write_run(tmp_path, "run") / "result.json").write_text("{")
     assert main(args) == 2
-    assert "result.json: " in capsys.readouterr().err
+    assert "result.json" in capsys.readouterr().err
     assert not (tmp_path / "out").exists()

@@ -191,8 +191,8 @@ def test_published_run_without_weights_is_rejected_with_its_path(
     Path("theirs/full_batch/metrics.jsonl").write_text('{"step": 0, "train_loss": 4.0}\n')
     for command in (["evaluate", "theirs"], ["analyse", "theirs", "--at", "50"]):
         assert main(command) == 2
-        assert capsys.readouterr().err.startswith("theirs: a published run without weights")
-    with pytest.raises(CheckpointError, match="theirs: a published run without weights"):
+        assert capsys.readouterr().err.startswith("theirs contains metrics but no weights")
+    with pytest.raises(CheckpointError, match="theirs contains metrics but no weights"):
         load("theirs")
 
 

@@ -98,4 +98,4 @@ def test_write_error_is_reported_in_one_line(number: int, capsys: pytest.Capture
 
     assert run_with_error_handling(fail) == 1
     stderr = capsys.readouterr().err
-    assert stderr.startswith("/some/file: ") and os.strerror(number) in stderr and stderr.count("\n") == 1
+    assert stderr.startswith("/some/file cannot be ") and os.strerror(number) in stderr and stderr.count("\n") == 1

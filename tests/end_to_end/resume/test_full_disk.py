@@ -314,7 +314,7 @@ def test_failed_report_leaves_the_previous_report_intact(
         capsys.readouterr()
         assert main(["report", str(reference_run), "--out", str(target)]) == 1
         stderr = capsys.readouterr().err
-        assert f"{target}: " in stderr and NO_SPACE in stderr and "--out" in stderr
+        assert f"{target} cannot be written" in stderr and NO_SPACE in stderr and "--out" in stderr
         assert {p: p.read_bytes() for p in small_disk.rglob("*") if p.is_file() and p != ballast} == before
         assert sorted(path.name for path in small_disk.iterdir()) == ["ballast", "report.html", "report_figures"]
         ballast.unlink()

@@ -17,7 +17,7 @@ from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.settings.command_launcher import select_work_launcher, split_launcher_overrides
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.resources import ALIASES, build_resources, dump_layer, merge_layers, read_layer
-from llama_c4.launch.settings.schema import FIELDS, warn_about_idle_gpus
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS, warn_about_idle_gpus
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.requeue import record_timeout_and_check_limit
 from llama_c4.launch.slurm.sbatch import build_arguments, build_options
@@ -173,7 +173,9 @@ def test_the_older_launcher_keeps_its_defaults_and_its_manifests(fake):
     SlurmCluster().submit(Path("sweep"), [build_stage(resources)])
     manifest = Path("sweep/manifest.jsonl")
     line = json.loads(manifest.read_text().splitlines()[0])
-    line["resources"] = {field: line["resources"][field] for field in [*FIELDS][: [*FIELDS].index("detach") + 1]}
+    line["resources"] = {
+        field: line["resources"][field] for field in [*LAUNCH_FIELDS][: [*LAUNCH_FIELDS].index("detach") + 1]
+    }
     manifest.write_text(json.dumps(line) + "\n")
     assert read_manifest(Path("sweep"))[0].resources == resources
 
@@ -261,7 +263,7 @@ def test_analyses_apply_or_reject_the_rest_of_a_launcher_file():
 
 def test_random_settings_are_rejected_or_survive_storage_as_single_line_options():
     rng = random.Random(0)
-    names = [*FIELDS, *ALIASES, "a.b", 3]
+    names = [*LAUNCH_FIELDS, *ALIASES, "a.b", 3]
     values = [None, True, 0, 1, 2, -1, 1.5, float("inf"), "", "2", "8GB", "a:1", "gpu:a:2,x:1", "a\nb", [], ["a"], [1]]
     values += [{key: value} for key in ("gpus", "mem", "a\nb", "nice", "gres", 1) for value in values[::3]]
     accepted = 0

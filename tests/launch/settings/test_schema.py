@@ -10,12 +10,12 @@ import pytest
 
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, to_yaml
-from llama_c4.config.conf_files import LAUNCH, conf_dir
+from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.resources import read_defaults, read_resources
-from llama_c4.launch.settings.schema import FIELDS, load_resources, split_launch
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS, load_resources, split_launch
 
 
 def read(launcher, overrides):
@@ -23,9 +23,9 @@ def read(launcher, overrides):
 
 
 def test_every_launcher_has_a_yaml_file_and_every_setting_a_launcher() -> None:
-    assert {path.stem for path in (conf_dir() / LAUNCH).glob("*.yaml")} == set(CLUSTERS)
+    assert {path.stem for path in (conf_dir() / LAUNCH_KEY).glob("*.yaml")} == set(CLUSTERS)
     assert {path.stem for path in (conf_dir() / "hydra/launcher").glob("*.yaml")} == {"packed", *CLUSTERS}
-    assert {field for cluster in CLUSTERS for field in read_defaults(cluster)} == set(FIELDS)
+    assert {field for cluster in CLUSTERS for field in read_defaults(cluster)} == set(LAUNCH_FIELDS)
 
 
 def _to_dict(launch: object) -> dict[str, Any]:

@@ -162,7 +162,7 @@ def test_a_rejection_quotes_sbatch_and_can_be_retried(fake: FakeSlurm, folder: P
 
 def test_an_unreleased_array_is_cancelled_and_resubmitted(fake: FakeSlurm, folder: Path) -> None:
     stages = [stage_of("a", 2, "note", max_array_size=10)]
-    fake.fails("scontrol", *["Unable to contact slurm controller"] * scheduler.ATTEMPTS)
+    fake.fails("scontrol", *["Unable to contact slurm controller"] * scheduler.MAX_ATTEMPTS)
     with pytest.raises(TrainingError, match="scontrol release failed"):
         SlurmCluster().submit(folder, stages)
     held = "".join(row(folder, f"1_{task}", "PENDING", "JobHeldUser") for task in range(2))

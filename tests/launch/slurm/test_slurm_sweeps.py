@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.stages import ENDED
+from llama_c4.launch.stages import TERMINAL_STATES
 from tests.launch.slots import FAILS, HALF, LATE, STEPS, rows
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.configuration import CPUS
@@ -56,7 +56,9 @@ def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster
     interrupt(slot for slot in all_slots if slot != last)
     wait_until(lambda: len(rows(tmp_path, "a", LATE)) == 25)
     slurm.run("scancel", f"{array}_{LATE}")
-    wait_until(lambda: [s.slot for s in cluster.read_statuses(tmp_path, [stage]) if s.state not in ENDED] == [last])
+    wait_until(
+        lambda: [s.slot for s in cluster.read_statuses(tmp_path, [stage]) if s.state not in TERMINAL_STATES] == [last]
+    )
     interrupt([last])
     cluster.wait(tmp_path, [stage])
 

@@ -282,7 +282,7 @@ def test_rebuild_creates_a_complete_run_from_the_records(finished: Path) -> None
 
 
 CORRUPTIONS: dict[str, tuple[Callable[[Path], object], str]] = {
-    "no records": (lambda run: (run / "metrics.jsonl").unlink(), r"metrics\.jsonl: cannot be read"),
+    "no records": (lambda run: (run / "metrics.jsonl").unlink(), r"metrics\.jsonl cannot be read"),
     "a corrupt line": (lambda run: (run / "metrics.jsonl").write_text("{}\nx\n"), r"metrics\.jsonl, line 2"),
     "no status": (lambda run: (run / "status.json").unlink(), r"status\.json has no run_id"),
 }
@@ -375,7 +375,7 @@ def test_wandb_sync_uploads_a_folder_of_runs_and_reports_failures(
     (finished.parent / "empty" / "metrics.jsonl").unlink()
     assert main(["wandb-sync", "--offline", str(finished.parent)]) == 1
     captured = capsys.readouterr()
-    assert f"{finished}: W&B run abc123-rebuilt" in captured.out and "metrics.jsonl: cannot be read" in captured.err
+    assert f"{finished}: W&B run abc123-rebuilt" in captured.out and "metrics.jsonl cannot be read" in captured.err
     assert [list(piece["rows"]) for piece in pieces(finished)] == [[21, 42, 63, 64]]
 
 

@@ -13,7 +13,7 @@ from llama_c4.report.plotting.catalog import select_plots
 from llama_c4.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from llama_c4.report.plotting.grouping import build_lines
 from llama_c4.report.plotting.render import render_figure_file, render_svg
-from llama_c4.report.plotting.spec import NARROW, WIDE, Plot
+from llama_c4.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot
 from llama_c4.results.dynamics_records import load_dynamics
 from llama_c4.results.run_summary import RunSummary, read_run
 from tests.fake_runs import BATCH_TOKENS, UPDATES, write_dynamics, write_run
@@ -44,7 +44,7 @@ def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path
     assert plot.list_legend_entries(build_lines([other, run])) == [(1, "full-batch")]
     assert {series.style_index for series in plot.build_series(build_lines([other, run]))} == {1}
     assert render_figure_file(plot, [run], "png").startswith(b"\x89PNG") and f">{plot.x_label}</text>" in render_svg(
-        plot, [run, other], NARROW
+        plot, [run, other], NARROW_LAYOUT
     )
 
 
@@ -95,4 +95,4 @@ def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_
 
 
 def test_the_threshold_is_drawn_and_named(run: RunSummary) -> None:
-    assert ">edge of stability</text>" in render_svg(BY_NAME["stability"], [run], WIDE)
+    assert ">edge of stability</text>" in render_svg(BY_NAME["stability"], [run], WIDE_LAYOUT)

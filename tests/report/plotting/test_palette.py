@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from llama_c4.report.plotting.palette import DARK, LIGHT, NUM_HUES, get_line_style
+from llama_c4.report.plotting.palette import DARK_COLORS, LIGHT_COLORS, NUM_HUES, get_line_style
 
 Vector = NDArray[np.float64]
-PAGES = {"light": LIGHT, "dark": DARK}
+PAGES = {"light": LIGHT_COLORS, "dark": DARK_COLORS}
 
 # Severity 1.0 of Machado, Oliveira and Fernandes (2009), on linear RGB.
 VISION = {

@@ -14,7 +14,7 @@ from llama_c4.report.plotting.catalog import PLOTS, select_plots
 from llama_c4.report.plotting.fonts import select_font_families
 from llama_c4.report.plotting.grouping import build_lines
 from llama_c4.report.plotting.render import render_figure_file, render_svg
-from llama_c4.report.plotting.spec import LAYOUTS, NARROW, WIDE, Plot
+from llama_c4.report.plotting.spec import LAYOUTS, NARROW_LAYOUT, WIDE_LAYOUT, Plot
 from llama_c4.results.labels import shorten_names
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
@@ -52,14 +52,14 @@ def test_values_that_are_not_finite_are_marked_on_log_axes(
     tmp_path: Path, plot: Plot, loss: Callable[[int], float]
 ) -> None:
     run = read(tmp_path, loss)
-    assert CROSS in render_svg(plot, [run], WIDE)
+    assert CROSS in render_svg(plot, [run], WIDE_LAYOUT)
     assert ("x", "NaN or infinite") in plot.list_undrawable_marks(build_lines([run]))
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_healthy_run_has_no_nonfinite_marker(tmp_path: Path, plot: Plot) -> None:
     run = read(tmp_path, healthy)
-    assert CROSS not in render_svg(plot, [run], WIDE)
+    assert CROSS not in render_svg(plot, [run], WIDE_LAYOUT)
     assert plot.list_undrawable_marks(build_lines([run])) == []
 
 
@@ -68,24 +68,24 @@ def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) ->
     record = json.loads((folder / "metrics.jsonl").read_text().splitlines()[0]) | {"grad_norm": 0.0}
     (folder / "metrics.jsonl").write_text(json.dumps(record) + "\n")
     assert BY_NAME["grad_norm"].list_undrawable_marks(build_lines([read_run(folder)])) == [("v", "zero or negative")]
-    assert render_svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE)
+    assert render_svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE_LAYOUT)
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 @pytest.mark.parametrize("updates", [0, 1, 2])
 def test_run_with_few_or_no_updates_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
     run = read(tmp_path, healthy, updates=updates, state="training")
-    assert "prediction targets consumed" in render_svg(plot, [run], NARROW)
+    assert "prediction targets consumed" in render_svg(plot, [run], NARROW_LAYOUT)
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_y_label_is_svg_text(tmp_path: Path, plot: Plot) -> None:
-    drawing = render_svg(plot, [read(tmp_path, healthy)], WIDE)
+    drawing = render_svg(plot, [read(tmp_path, healthy)], WIDE_LAYOUT)
     assert f">{plot.y_label}</text>" in drawing
 
 
 def test_the_clip_of_the_gradient_norm_is_drawn_and_named(tmp_path: Path) -> None:
-    assert ">optim.grad_clip 1.0</text>" in render_svg(BY_NAME["grad_norm"], [read(tmp_path, healthy)], WIDE)
+    assert ">optim.grad_clip 1.0</text>" in render_svg(BY_NAME["grad_norm"], [read(tmp_path, healthy)], WIDE_LAYOUT)
 
 
 def write_floor(folder: Path, floor: float) -> Path:
@@ -97,14 +97,14 @@ def write_floor(folder: Path, floor: float) -> Path:
 @pytest.mark.parametrize(("floor", "is_drawn"), [(3.0, True), (1.2, False)])
 def test_the_entropy_floor_is_drawn_where_it_is_near_the_curve(tmp_path: Path, floor: float, is_drawn: bool) -> None:
     run = read_run(write_floor(write_run(tmp_path, "run"), floor))
-    assert (f">entropy floor {floor:.4f}</text>" in render_svg(BY_NAME["loss"], [run], WIDE)) == is_drawn
+    assert (f">entropy floor {floor:.4f}</text>" in render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)) == is_drawn
 
 
 def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path) -> None:
     folders = [write_run(tmp_path, "chain", overrides=("data=markov",)), write_run(tmp_path, "text")]
     runs = [read_run(write_floor(folders[0], 3.0)), read_run(folders[1])]
-    assert "entropy floor" in render_svg(BY_NAME["loss"], runs[:1], WIDE)
-    assert "entropy floor" not in render_svg(BY_NAME["loss"], runs, WIDE)
+    assert "entropy floor" in render_svg(BY_NAME["loss"], runs[:1], WIDE_LAYOUT)
+    assert "entropy floor" not in render_svg(BY_NAME["loss"], runs, WIDE_LAYOUT)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
@@ -116,7 +116,7 @@ def test_inline_svg_uses_css_colour_variables(outputs: Path, layout) -> None:  #
 
 def test_the_same_runs_give_the_same_drawing(tmp_path: Path) -> None:
     run = read(tmp_path, nan_at_5_to_9)
-    assert render_svg(BY_NAME["loss"], [run], WIDE) == render_svg(BY_NAME["loss"], [run], WIDE)
+    assert render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT) == render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
 
 
 def test_svg_ids_are_unique_across_figures(tmp_path: Path) -> None:
@@ -135,8 +135,8 @@ def test_drawing_preserves_rc_params(tmp_path: Path) -> None:
 def test_user_rc_params_do_not_affect_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
     with matplotlib.rc_context({"axes.facecolor": "red", "font.size": 40, "text.usetex": True}):
-        drawing = render_svg(BY_NAME["loss"], [run], WIDE)
-    assert drawing == render_svg(BY_NAME["loss"], [run], WIDE)
+        drawing = render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
+    assert drawing == render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
 
 
 def test_a_name_with_dollars_or_an_underscore_is_a_plain_label(tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_a_long_run_makes_a_small_drawing(tmp_path: Path) -> None:
     line = json.loads((folder / "metrics.jsonl").read_text())
     records = (line | {"targets": i * 1000, "loss": healthy(i % 100)} for i in range(1, 20_001))
     (folder / "metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
-    assert len(render_svg(BY_NAME["loss"], [read_run(folder)], WIDE)) < 100_000
+    assert len(render_svg(BY_NAME["loss"], [read_run(folder)], WIDE_LAYOUT)) < 100_000
 
 
 @pytest.mark.parametrize(

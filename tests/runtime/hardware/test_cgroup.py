@@ -61,7 +61,7 @@ def test_memory_without_limit_is_physical_memory(tmp_path: Path, monkeypatch: py
     for version, none in NO_LIMIT.items():
         show_groups(tmp_path, monkeypatch, memory_files(version, "/a", none), version=version, path="/a")
         assert read_total_memory(CPU) == machine
-    monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROCESS", tmp_path / "no-linux")
+    monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROC_SELF_DIR", tmp_path / "no-linux")
     assert find_cgroups("memory") == [] and read_total_memory(CPU) == machine
 
 

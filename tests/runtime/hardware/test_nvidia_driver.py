@@ -26,7 +26,7 @@ def _old_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(nvidia_driver, "NVIDIA_DRIVER", tmp_path / "version")
-    monkeypatch.setattr(nvidia_driver, "DEVICES", tmp_path)
+    monkeypatch.setattr(nvidia_driver, "DEV_DIR", tmp_path)
     (tmp_path / "version").write_text(
         "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.15  Tue Mar  5 22:23:56 UTC 2024\n"
         "GCC version:  gcc version 12.2.0 (Debian 12.2.0-14)\n"
