@@ -139,11 +139,11 @@ class Started:
     """A running or finished command, with an interface like `subprocess.Popen`."""
 
     def __init__(self, pid: int, folder: Path, args: Sequence[str]) -> None:
-        self.pid, self.args, self._place = pid, args, folder
+        self.pid, self.args, self._folder = pid, args, folder
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        status = self._place / "status"
+        status = self._folder / "status"
         if self.returncode is None and status.exists():
             self.returncode = int(status.read_text())
         return self.returncode
@@ -156,17 +156,17 @@ class Started:
 
     def wait_until_paused(self) -> None:
         """Wait until the command pauses. Fails if it exits first."""
-        while not (self._place / "paused").exists():
+        while not (self._folder / "paused").exists():
             assert self.poll() is None, self.output()
             time.sleep(0.002)
 
     def resume(self) -> None:
         """End the pause."""
-        (self._place / "paused").unlink()
+        (self._folder / "paused").unlink()
 
     def output(self) -> tuple[str, str]:
         """Return stdout and stderr so far."""
-        return (self._place / "stdout").read_text(), (self._place / "stderr").read_text()
+        return (self._folder / "stdout").read_text(), (self._folder / "stderr").read_text()
 
     def send_signal(self, signum: int) -> None:
         if self.poll() is None:

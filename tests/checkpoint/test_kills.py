@@ -54,10 +54,10 @@ store, _, weights, progress = build(Path(sys.argv[1]), "rescue")
 with StopRequest() as stop:
     while not stop.requested:
         progress.finish(Update(progress.update, progress.sequences, 1, 1, ends_epoch=False, context_length=1))
-        weights.values = torch.full((NUMBERS,), float(progress.update))
-        store.rescue(progress)
+        weights.values = torch.full((NUM_ELEMENTS,), float(progress.update))
+        store.save_recovery(progress)
         print(progress.update, flush=True)
-    store.rescue(progress)
+    store.save_recovery(progress)
 raise SystemExit(stop.exit_code)
 """
 
