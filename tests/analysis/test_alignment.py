@@ -93,6 +93,7 @@ def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytes
     assert num_products == 4 * math.ceil(22 / 9), "two passes per kind, and no batch is repeated"
 
 
+@pytest.mark.slow
 def test_part_locked_by_another_process_is_skipped(tmp_path: Path) -> None:
     alignment_study = study()
     (folder,) = {p.parent for p in [_first_part(alignment_study, tmp_path)]}
@@ -103,6 +104,7 @@ def test_part_locked_by_another_process_is_skipped(tmp_path: Path) -> None:
     assert read_scalars(run_study(study(), tmp_path, METADATA))["noise/num_directions"] == 3
 
 
+@pytest.mark.slow
 def test_only_one_of_two_finishing_processes_writes_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     others: list[Path | None] = []
 

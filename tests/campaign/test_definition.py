@@ -30,6 +30,7 @@ def collect_errors(tree: dict[str, Any]) -> list[str]:
     return [error.removeprefix("my.yaml: ") for error in caught.value.messages]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_built_in_campaigns_have_the_documented_runs(name: str, tmp_path: Path) -> None:
     definition = load_definition(find_definition(Path(name)))

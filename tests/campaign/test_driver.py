@@ -43,6 +43,7 @@ def test_the_graph_alternates_runs_and_selections(published: CampaignDefinition)
     ]
 
 
+@pytest.mark.slow
 def test_the_published_campaign_promotes_the_published_recipes(
     published: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -57,6 +58,7 @@ def test_the_published_campaign_promotes_the_published_recipes(
     assert len(list(campaign.folder.glob("runs/*/*/result.json"))) == 12
 
 
+@pytest.mark.slow
 def test_repeating_the_command_trains_nothing_twice(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -69,6 +71,7 @@ def test_repeating_the_command_trains_nothing_twice(
     assert len(trained) == 12 and {p: p.read_bytes() for p in before} == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["failed", "absent", "diverged", "killed", math.nan])
 def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
     end: Any, definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -96,6 +99,7 @@ def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
     assert states(campaign)["third"] == ["succeeded"] * 2
 
 
+@pytest.mark.slow
 def test_too_few_results_stop_the_campaign_until_it_is_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -113,6 +117,7 @@ def test_too_few_results_stop_the_campaign_until_it_is_resumed(
     assert states(again)["third"] == ["succeeded"] * 2
 
 
+@pytest.mark.slow
 def test_unneeded_jobs_are_skipped(tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tree["stages"]["first"]["promote"]["min_ok"] = 1
     definition = parse_definition(tree, source=Path("test.yaml"))
@@ -128,6 +133,7 @@ def test_unneeded_jobs_are_skipped(tree: dict[str, Any], tmp_path: Path, monkeyp
     assert states(campaign)["third"] == ["succeeded", "succeeded"]
 
 
+@pytest.mark.slow
 def test_late_results_do_not_change_a_selection(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +148,7 @@ def test_late_results_do_not_change_a_selection(
     assert read_selection(again.folder, "first") == first and states(again)["first"] == ["succeeded"] * 6
 
 
+@pytest.mark.slow
 def test_a_selection_that_died_before_writing_the_plan_writes_the_same_plan(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +161,7 @@ def test_a_selection_that_died_before_writing_the_plan_writes_the_same_plan(
     assert plan.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_two_seeds_are_ranked_by_their_mean_and_run_in_every_stage(
     tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +207,7 @@ def test_another_definition_is_rejected_with_the_differences(
     assert {p: p.stat().st_mtime_ns for p in before} == before
 
 
+@pytest.mark.slow
 def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
     candidates_file = tmp_path / "c" / "stages" / "first" / "candidates.json"
@@ -212,6 +221,7 @@ def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_pat
         set_up(definition, tmp_path / "c", on="debug")
 
 
+@pytest.mark.slow
 def test_another_launcher_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
     with pytest.raises(ConfigError, match="debug launcher, but this command selects slurm"):
@@ -226,6 +236,7 @@ def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_pat
         open_campaign(tmp_path)
 
 
+@pytest.mark.slow
 def test_an_interrupted_setup_is_repeated(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
     original = {p: p.read_bytes() for p in (tmp_path / "c").rglob("*") if p.is_file()}
@@ -238,6 +249,7 @@ def test_an_interrupted_setup_is_repeated(definition: CampaignDefinition, tmp_pa
         }
 
 
+@pytest.mark.slow
 def test_a_campaign_does_not_depend_on_the_working_directory(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -262,6 +274,7 @@ def test_a_selection_without_results_lists_the_missing_runs(definition: Campaign
         select_slot(tmp_path / "c", "select-second", 0)
 
 
+@pytest.mark.slow
 def test_a_new_config_folder_does_not_make_another_campaign(definition, tmp_path):
     extended = dataclasses.replace(definition, overrides=(f"--config-dir={tmp_path}", *definition.overrides))
     folder = tmp_path / "campaign"

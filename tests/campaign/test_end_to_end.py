@@ -150,6 +150,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(
     ]
 
 
+@pytest.mark.slow
 def test_a_campaign_without_a_token_cache_is_rejected_before_anything_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

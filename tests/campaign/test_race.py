@@ -62,6 +62,7 @@ def looks(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in sorted((folder / "stages" / "first").glob("look-*.json"))}
 
 
+@pytest.mark.slow
 def test_only_undecided_recipes_get_more_seeds(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +94,7 @@ def test_only_undecided_recipes_get_more_seeds(
     ]
 
 
+@pytest.mark.slow
 def test_a_race_that_is_decided_early_needs_no_further_runs(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,6 +106,7 @@ def test_a_race_that_is_decided_early_needs_no_further_runs(
     assert list(looks(campaign.folder)) == ["look-3.json"]
 
 
+@pytest.mark.slow
 def test_a_selection_killed_at_any_point_writes_the_same_files(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +149,7 @@ def test_a_selection_killed_at_any_point_writes_the_same_files(
     assert states(campaign) == states(reference) and looks(campaign.folder) == looks(reference.folder)
 
 
+@pytest.mark.slow
 def test_a_failed_run_is_rerun_and_a_diverged_run_eliminates_its_recipe(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -168,6 +172,7 @@ def test_a_failed_run_is_rerun_and_a_diverged_run_eliminates_its_recipe(
     assert {run.seed for run, _ in first.runs} <= set(range(42, 46))
 
 
+@pytest.mark.slow
 def test_indistinguishable_recipes_are_promoted_by_mean_up_to_carry(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +185,7 @@ def test_indistinguishable_recipes_are_promoted_by_mean_up_to_carry(
     assert last.startswith("eliminated after 3 seeds") and "carry" in last
 
 
+@pytest.mark.slow
 def test_every_report_includes_the_interim_analyses(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

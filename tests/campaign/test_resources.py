@@ -36,6 +36,7 @@ def configure(*overrides):
     return configure_campaign(Path("study"), ["--config-dir=lab", *overrides], outputs=Path("outputs"))
 
 
+@pytest.mark.slow
 def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
     for qos in ("first", "typed"):
         definition, folder, on, candidates, _ = configure("hydra/launcher=ours", f"hydra.launcher.qos={qos}")
@@ -68,6 +69,7 @@ def test_a_custom_group_cannot_set_run_settings(text, key):
         configure("+launcher=mila")
 
 
+@pytest.mark.slow
 def test_an_experiment_of_the_campaign_can_select_the_launcher():
     write_config("experiment/ours", OVERRIDES)
     write_config("study", CAMPAIGN + "overrides: [experiment=ours]")
@@ -98,6 +100,7 @@ def test_the_commands_check_the_launcher_settings(command, fake, capsys):
     assert "--gres=gpu:a100:1" in fake.calls("test-only")[0] and not fake.scripts()
 
 
+@pytest.mark.slow
 def test_job_settings_of_the_launcher_file_reach_the_runs(capsys):
     hydra = "{mode: MULTIRUN, sweep: {dir: scratch, subdir: '${hydra.job.num}'}, job: {env_set: {LAB: VALUE}}}"
     for value in ("old", "new"):

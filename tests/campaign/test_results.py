@@ -86,6 +86,7 @@ def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, caps
     assert late.rank == 1 and late.loss == 2.0
 
 
+@pytest.mark.slow
 def test_a_cancelled_campaign_can_be_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,6 +99,7 @@ def test_a_cancelled_campaign_can_be_resumed(
     assert {state for job_states in states(campaign).values() for state in job_states} == {"succeeded"}
 
 
+@pytest.mark.slow
 def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campaign, tmp_path: Path) -> None:
     out = tmp_path / "page.html"
     write_campaign_report(campaign.folder, out)
@@ -116,11 +118,13 @@ def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
     assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
 
 
+@pytest.mark.slow
 def test_the_report_command_recognizes_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
     assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
     assert "Campaign test" in (tmp_path / "r.html").read_text()
 
 
+@pytest.mark.slow
 def test_a_read_only_campaign_has_a_report_and_a_status(
     campaign: Campaign, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -147,6 +151,7 @@ def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: 
     assert names == ["test-second-1", "test-second-2", "test-third-1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_experiment", [False, True])
 def test_a_preset_reproduces_the_winning_recipe(
     with_experiment: bool, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -21,6 +21,7 @@ from tests.campaign.published import LOSSES
 from tests.campaign.slots import SIZES, pretend
 
 
+@pytest.mark.slow
 def test_the_published_campaign_reports_that_significance_is_untested(
     published: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

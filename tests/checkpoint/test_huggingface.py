@@ -46,6 +46,7 @@ def exported(tmp_path: Path) -> tuple[Llama, Path]:
     return model, tmp_path / "out"
 
 
+@pytest.mark.slow
 def test_transformers_computes_the_same_logits_at_every_position(exported: tuple[Llama, Path]) -> None:
     model, folder = exported
     reference = transformers.AutoModelForCausalLM.from_pretrained(folder)
@@ -88,6 +89,7 @@ def test_every_tensor_is_written_once_and_bit_for_bit(exported: tuple[Llama, Pat
     assert all(torch.equal(tensors[names[name]], tensor) for name, tensor in model.state_dict().items())
 
 
+@pytest.mark.slow
 def test_tokenizer_is_exported_with_the_weights(shared: Path, tmp_path: Path) -> None:
     model = odd_model(vocab_size=32_000, hidden_size=8, num_heads=2, intermediate_size=8)
     source = shared / "data" / "tokenizer" / "tokenizer.json"
@@ -145,6 +147,7 @@ def test_weights_that_do_not_match_the_config_are_rejected(tmp_path: Path) -> No
         export_hugging_face(state_dict, odd_model().config, tmp_path / "out")
 
 
+@pytest.mark.slow
 def test_the_package_does_not_import_transformers() -> None:
     import subprocess
     import sys

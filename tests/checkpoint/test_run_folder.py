@@ -88,6 +88,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("child", ["none", "fork"])
 def test_killed_process_releases_the_lock_even_if_a_child_survives(tmp_path: Path, child: str) -> None:
     command = [sys.executable, "-c", HOLD.format(config=CONFIG), str(tmp_path / "demo"), child]
@@ -104,6 +105,7 @@ def test_killed_process_releases_the_lock_even_if_a_child_survives(tmp_path: Pat
         holder.wait()
 
 
+@pytest.mark.slow
 def test_only_one_of_two_concurrent_claims_succeeds(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HOLD.format(config=CONFIG), str(tmp_path / "demo"), "none"]
     processes = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(2)]

@@ -167,6 +167,7 @@ def test_an_interrupt_exits_with_130() -> None:
     assert run_with_error_handling(interrupted) == 130
 
 
+@pytest.mark.slow
 def test_non_utf8_arguments_are_rejected() -> None:
     done = subprocess.run([sys.executable, "train.py", b"run.name=\xff"], cwd=ROOT, capture_output=True)
     assert done.returncode == 2 and b"UTF-8" in done.stderr and b"Traceback" not in done.stderr
@@ -236,6 +237,7 @@ def test_completion_offers_groups_choices_and_keys(line: str, expected: set[str]
     assert set(completions(line)) == expected
 
 
+@pytest.mark.slow
 def test_completion_offers_choices_from_config_dirs(tmp_path: Path) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment" / "mine.yaml").write_text("optim:\n  lr: 1\n")

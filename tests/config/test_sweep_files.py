@@ -70,6 +70,7 @@ def test_sweep_has_the_expected_number_of_runs(name: str) -> None:
     assert len(list_jobs(name)) == RUNS[name]
 
 
+@pytest.mark.slow
 def test_sweep_files_add_up_to_the_published_run_counts() -> None:
     def total(*names: str) -> int:
         return sum(len(list_jobs(name)) for name in names)
@@ -80,6 +81,7 @@ def test_sweep_files_add_up_to_the_published_run_counts() -> None:
     assert total(*(name for name in SWEEPS if name.startswith("small_batch_"))) == 1320
 
 
+@pytest.mark.slow
 def test_the_129_published_runs_are_distinct() -> None:
     names = [f"packed4_awc_20m_128k{part}" for part in ("", "_low", "_high", "_beta1")]
     assert len({recipe_identity(job.config) for name in names for job in plan_sweep([f"+sweep={name}"])}) == 129
@@ -191,6 +193,7 @@ def test_hydras_own_sweeper_runs_the_jobs_that_were_planned(tmp_path: Path, monk
     assert [(c.optim.lr, c.runtime.seed) for c in train.seen[:3]] == [(0.002, 42), (0.002, 43), (0.004, 42)]
 
 
+@pytest.mark.slow
 def test_cfg_flag_shows_a_sweep() -> None:
     root = Path(__file__).resolve().parents[2]
     command = [sys.executable, str(root / "train.py"), "sweep=demo_lr", "--cfg", "job", "--package", "training"]

@@ -34,6 +34,7 @@ def held_bytes(work: Callable[[], object]) -> list[int]:
     return list(accumulate(changes))
 
 
+@pytest.mark.slow
 def test_memory_is_flat_over_sixty_products() -> None:
     objective = Objective(trained_llama(), ProbeSet("small", (random_batch(1, 0),)))
     operator, vector = DoubleBackward(objective), random_direction(objective, 0)
@@ -47,6 +48,7 @@ def test_memory_is_flat_over_sixty_products() -> None:
     assert all(p.grad is None for p in objective.parameters)
 
 
+@pytest.mark.slow
 def test_density_memory_is_independent_of_sample_count() -> None:
     objective = Objective(trained_llama(), ProbeSet("small", (random_batch(1, 0),)))
     operator = DoubleBackward(objective)
@@ -58,6 +60,7 @@ def test_density_memory_is_independent_of_sample_count() -> None:
     assert one == pytest.approx(three, abs=2), "in vectors of the model's size"
 
 
+@pytest.mark.slow
 def test_hvp_uses_less_memory_than_plain_double_backward() -> None:
     config = llama_config(vocab_size=2000, context_length=64, hidden_size=16)
     model = build_model(config, seed=0, device="cpu", dtype=torch.float32, attention="reference", loss="plain")

@@ -51,6 +51,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
                 continue
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Cluster], folder: Path) -> None:
     stages = [stage_of("a", 3, "note", slots=2)]
@@ -60,6 +61,7 @@ def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Clust
     assert len(read_manifest(folder)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Cluster], folder: Path) -> None:
     stages = [
@@ -144,6 +146,7 @@ def test_a_code_change_after_submission_is_logged_or_rejected(
     assert "code has changed" in (captured.out if choice == "tell" else captured.err)
 
 
+@pytest.mark.slow
 def test_concurrent_jobs_are_limited_to_one_per_gpu(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,7")
     stages = [stage_of("a", 4, "overlaps"), stage_of("b", 2, "environment")]
@@ -194,6 +197,7 @@ LocalCluster().wait(Path(sys.argv[1]), stages)
 """
 
 
+@pytest.mark.slow
 def test_jobs_survive_their_driver_and_the_next_command_resumes(folder: Path) -> None:
     driver = subprocess.Popen([sys.executable, "-c", DRIVE, str(folder)], cwd=ROOT)
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
@@ -209,6 +213,7 @@ def test_jobs_survive_their_driver_and_the_next_command_resumes(folder: Path) ->
     assert [s.starts for s in LocalCluster().read_statuses(folder, stages)] == [1] * 3
 
 
+@pytest.mark.slow
 def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     driver = subprocess.Popen([sys.executable, "-c", DRIVE, str(folder)], cwd=ROOT)
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
@@ -225,6 +230,7 @@ def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, m
     assert run(LocalCluster(), folder, stages) == {"a": ["succeeded"] * 3}
 
 
+@pytest.mark.slow
 def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(folder: Path) -> None:
     stages = [stage_of("killed", 1, "hangs", slots=2), stage_of("stopped", 1, "steps")]
     stages.append(stage_of("last", 1, "note", after=("stopped",)))
@@ -242,6 +248,7 @@ def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(fold
     assert rows(folder, "stopped", 0) == [str(i) for i in range(STEPS)]
 
 
+@pytest.mark.slow
 def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(folder: Path) -> None:
     stages, cluster = [stage_of("a", 1, "steps")], LocalCluster()
     cluster.submit(folder, stages)
@@ -256,6 +263,7 @@ def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(fol
     assert states(cluster, folder, stages) == {"a": ["succeeded"]}
 
 
+@pytest.mark.slow
 def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
     stages, cluster = [stage_of("a", 2, "steps", slots=1)], LocalCluster()
     cluster.submit(folder, stages)
@@ -267,6 +275,7 @@ def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
     assert len(rows(folder, "a", 0)) == HALF and rows(folder, "a", 1) == []
 
 
+@pytest.mark.slow
 def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Path) -> None:
     stages, cluster, host = [stage_of("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
     cluster.submit(folder, stages)

@@ -55,6 +55,7 @@ llama_c4.train(config)
 """
 
 
+@pytest.mark.slow
 def test_script_at_warning_level_prepares_and_trains_silently(tmp_path):
     (tmp_path / "texts").mkdir()
     for number in range(40):

@@ -30,6 +30,7 @@ def test_non_finite_number_becomes_null_with_a_sibling_field(value: float, word:
 VALUES = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), st.text())
 
 
+@pytest.mark.slow
 @given(record=st.dictionaries(st.text().filter(lambda key: not key.endswith("_nonfinite")), VALUES))
 def test_record_round_trips_through_strict_json(record: dict[str, Any]) -> None:
     line = to_line(record)

@@ -119,6 +119,7 @@ def test_memory_estimate_is_within_a_sixth_of_the_allocation(
     assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recompute", [False, True])
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "emulated bfloat16"])
 @pytest.mark.parametrize("architecture", ["llama", "speedrun"])

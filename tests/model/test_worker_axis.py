@@ -106,6 +106,7 @@ def test_nan_stays_within_its_worker() -> None:
         assert p.grad[[0, 2]].isfinite().all()
 
 
+@pytest.mark.slow
 def test_first_and_second_derivatives_of_the_reference_path_are_exact() -> None:
     model, (tokens, targets) = packed(attention="reference"), blocks()
     parameters = {name: p.detach()[..., :2].clone().requires_grad_() for name, p in model.named_parameters()}

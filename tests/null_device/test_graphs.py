@@ -44,9 +44,9 @@ def work(batches):
 tokens, messages = torch.zeros(4, device="cuda"), []
 recorder = GraphRunner(tokens.device, capture_cuda_graph)
 recorder.log = messages.append
-for _ in range(WARMUP + 2):
+for _ in range(WARMUP_RUNS + 2):
     assert recorder.replay([Batch(tokens, tokens, 4)], work) is None
-    with recorder.side_stream():
+    with recorder.use_side_stream():
         work([])
 assert len(messages) == 1 and torch.cuda.current_stream() == torch.cuda.default_stream()
 torch.cuda.set_rng_state(torch.cuda.get_rng_state())

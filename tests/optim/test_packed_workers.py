@@ -49,6 +49,7 @@ def assert_same_weights(actual: dict[str, torch.Tensor], engine: Any) -> None:
         torch.testing.assert_close(actual[key], p.detach(), rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_optimizer_supports_packing_or_is_rejected() -> None:
     assert set(INITIAL_STEP) == set(MOMENT_KEYS)
     for name in NAMES:

@@ -264,6 +264,7 @@ def test_step_counts_scale_with_the_run_length(num_updates: int, counts: tuple[i
     assert actual == counts
 
 
+@pytest.mark.slow
 def test_engine_passes_the_run_length_to_the_optimizer() -> None:
     overrides = ["model=tiny", "model.vocab_size=64", "optim=speedrun", "training.total_updates=6"]
     config = compose_config([*overrides, "training.epoch_updates=6", "runtime.device=cpu"])

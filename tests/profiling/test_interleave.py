@@ -20,6 +20,7 @@ from tests.profiling import candidates
 SMALLEST = [*SHAPE, *DATA, "training.batch_tokens=64", "runtime.device=cpu", "runtime.threads=1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("device", "order"), [("cpu", "ABAB"), ("cuda", "AABB")])
 def test_cpu_candidates_interleave_and_gpu_candidates_run_in_sequence(device: str, order: str, tmp_path: Path) -> None:
     file = tmp_path / "notes"

@@ -97,6 +97,7 @@ def test_full_batch_size_comes_from_the_sibling_dataset() -> None:
     assert elsewhere.targets is None and "batch_tokens" in elsewhere.status["message"]
 
 
+@pytest.mark.slow
 def test_a_published_collection_is_listed_by_path_and_reported(capsys: pytest.CaptureFixture[str]) -> None:
     names = ["theirs/full_batch", f"theirs/{LADDER}", "theirs/small_batch_control"]
     for name in names:

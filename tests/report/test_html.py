@@ -166,6 +166,7 @@ def test_run_without_metrics_gets_a_page(tmp_path: Path) -> None:
     assert "No metrics" in render_without_figures(tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_report_writes_figures_and_replaces_an_older_report(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "alone")
     (tmp_path / "out").mkdir()
@@ -183,6 +184,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
     return {str(f.relative_to(folder)): f.read_bytes() for f in folder.rglob("*") if f.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renderer", [render.render_figure_file, render.render_svg])
 def test_figure_error_leaves_the_earlier_report_intact(
     renderer: Callable[..., object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -204,6 +206,7 @@ def test_figure_error_leaves_the_earlier_report_intact(
     assert not list(tmp_path.glob("fresh*.html")) + list(tmp_path.glob("fresh_figures"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("report_exists", [False, True])
 @pytest.mark.parametrize("obstacle", ["r_figures", "r_figures/rate.png"])
 def test_write_error_leaves_all_files_intact(obstacle: str, report_exists: bool, tmp_path: Path) -> None:
@@ -252,6 +255,7 @@ def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None
     )
 
 
+@pytest.mark.slow
 def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "run")], out, formats=["pdf", "svg"])

@@ -141,6 +141,7 @@ def test_compile_is_enabled_and_keeps_the_user_cache(monkeypatch: pytest.MonkeyP
     assert os.environ["TORCHINDUCTOR_CACHE_DIR"] == "/somewhere/shared"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/clear_refs").exists(), reason="Linux")
 def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset() -> None:
     # Use a subprocess: if an earlier test made the heap retain freed pages, the peak would not fall.

@@ -108,6 +108,7 @@ def test_a_coarse_grid_has_a_bracket():
     assert fit.values_between == pytest.approx((0.000548, 0.00173), rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("skew", "least"), [(0.0, 0.94), (0.3, 0.94), (0.6, 0.94), (1.0, 0.92)])
 def test_intervals_cover_the_true_optimum(skew, least):
     random, covered, num_fitted = np.random.default_rng(2), 0, 0

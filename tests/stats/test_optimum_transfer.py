@@ -34,6 +34,7 @@ def test_noiseless_fit_recovers_the_exponent():
     assert fit.cost == pytest.approx(0.03 * (0.3 * math.log(4.5)) ** 2, rel=0.1) and fit.most > fit.cost
 
 
+@pytest.mark.slow
 def test_intervals_cover_the_true_exponent_and_cost():
     random, covered, below, studies = np.random.default_rng(4), 0, 0, 300
     for _ in range(studies):

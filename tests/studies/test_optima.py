@@ -63,6 +63,7 @@ def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys)
     assert f"run.output_dir={tmp_path}" in args
 
 
+@pytest.mark.slow
 def test_optimum_scaling_with_model_size(tmp_path, capsys):
     for layers, best in ((2, 0.0045), (4, 0.004)):
         write_grid(tmp_path, parabola(best), overrides=(f"model.num_layers={layers}",))
@@ -221,6 +222,7 @@ def test_unused_recipes_are_named(respond):
     assert all(name in " ".join(warnings) for name in unused)
 
 
+@pytest.mark.slow
 def test_any_mix_of_values_gives_an_answer_that_uses_every_run(respond):
     rng, pool = np.random.default_rng(0), [-math.inf, -3, -1e-9, 0, 1e-30, 0.5, 0.9, 0.999999, 1, 2, 1e30, math.inf]
     for key in ("lr", "beta2", "log10_eps") * 7:

@@ -53,6 +53,7 @@ def test_borrowed_noise_is_marked() -> None:
     assert rank_recipes(AT_80, (noise, "stage 20m")).noise_source == ""
 
 
+@pytest.mark.slow
 def test_selection_bias_excludes_the_shared_seed_effect() -> None:
     random, actual_bias, predicted_bias = np.random.default_rng(1), [], []
     for _ in range(300):

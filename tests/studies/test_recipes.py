@@ -43,6 +43,7 @@ def test_wandb_records_have_the_statistics_of_each_runs_recipe(study: Path) -> N
     assert build_study_records(scan(study / "0.002-1")) == {}
 
 
+@pytest.mark.slow
 def test_recipes_does_not_import_torch(study: Path) -> None:
     code = f"import sys, llama_c4; llama_c4.recipes({str(study)!r}); print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

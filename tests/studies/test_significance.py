@@ -147,6 +147,7 @@ def test_a_table_and_run_folders_give_the_same_card(run, tmp_path):
         assert from_table == from_runs and ("z-test" in from_runs) == bool(options)
 
 
+@pytest.mark.slow
 def test_any_recipe_names_and_failures_give_a_card_and_a_comparison(run):
     random = np.random.default_rng(0)
     names = ["a", "lr=1", "lr=2", "lr=x", "lr=nan", "muon lr=1", "b=(1, 2),lr=3", "run.name=c", "k=", "<i>*`", "lr=0"]

@@ -28,6 +28,7 @@ def compose_plain(overrides):
         return hydra.compose("train", overrides.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [

@@ -142,6 +142,7 @@ def test_jobs_of_a_sweep_share_their_timestamp_and_have_their_own_number():
     assert (first.name, second.name, first.parent) == ("0", "1", second.parent)
 
 
+@pytest.mark.slow
 def test_a_file_selects_hydras_logging(tmp_path):
     folder = write_config(tmp_path, "experiment/lab", "defaults: [override /hydra/job_logging: stdout]")
     assert compose_hydra([folder, "experiment=lab"]).hydra.job_logging.root.handlers == ["console"]

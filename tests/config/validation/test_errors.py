@@ -246,6 +246,7 @@ VALUES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.tuples(KEYS, VALUES).map("=".join), st.text()), max_size=4))
 @settings(deadline=None, max_examples=150)
 def test_arbitrary_overrides_compose_or_raise_config_error(overrides: list[str]) -> None:
@@ -333,6 +334,7 @@ BROKEN_FILES = {
 }
 
 
+@pytest.mark.slow
 def test_invalid_experiment_file_is_rejected_with_the_reason(tmp_path: Path) -> None:
     copy_config_package(tmp_path, conf=tmp_path / "conf")
     for name, (text, _) in BROKEN_FILES.items():
@@ -342,6 +344,7 @@ def test_invalid_experiment_file_is_rejected_with_the_reason(tmp_path: Path) -> 
         assert part in message, message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conf", ["conf", "llama_c4/conf"])
 def test_yaml_files_are_found_in_a_checkout_and_an_installed_package(conf: str, tmp_path: Path) -> None:
     copy_config_package(tmp_path, conf=tmp_path / conf)

@@ -212,6 +212,7 @@ def test_violated_rule_suggests_a_fix(overrides: list[str], expected: str) -> No
     assert expected in str(caught.value) and len(caught.value.messages) == 1
 
 
+@pytest.mark.slow
 def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     reached = set()
 

@@ -77,6 +77,7 @@ def test_text_as_token_files_gives_the_same_rows(data: C4FilesConfig, tmp_path: 
     assert read_tokens(cache).tolist() == read_tokens(packed).tolist()
 
 
+@pytest.mark.slow
 def test_cache_dir_sets_the_row_length(data: C4FilesConfig) -> None:
     overrides = ["model=tiny", f"data.cache_dir={run(data, **PACKED).path}"]
     config = compose_config(overrides)

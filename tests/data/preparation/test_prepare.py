@@ -110,6 +110,7 @@ def test_empty_documents_are_kept_and_bad_rows_counted_per_file(tmp_path: Path) 
     assert cache.manifest["splits"]["train"]["skipped"] == {name: dict.fromkeys(kinds, 1)}
 
 
+@pytest.mark.slow
 def test_the_bytes_do_not_depend_on_the_number_of_processes(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

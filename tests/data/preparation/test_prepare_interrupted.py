@@ -285,6 +285,7 @@ def large(tmp_path_factory: pytest.TempPathFactory) -> tuple[C4FilesConfig, dict
     return data, expected_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "after_shards", "status"),
     [
@@ -312,6 +313,7 @@ def test_signal_stops_all_workers_and_preparation_resumes_identically(
     assert shard_bytes(run(data)) == large[1]
 
 
+@pytest.mark.slow
 def test_a_second_sigterm_does_no_harm(large: tuple[C4FilesConfig, dict[str, bytes]], tmp_path: Path) -> None:
     data = replace(large[0], cache_dir=str(tmp_path / "cache"))
     process = start(data, after_shards=0)

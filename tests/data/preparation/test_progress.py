@@ -97,6 +97,7 @@ with PreparationDisplay(enabled=True) as display:
 """
 
 
+@pytest.mark.slow
 def test_on_a_terminal_a_bar_is_drawn(tmp_path: Path) -> None:
     master, terminal = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "100"}

@@ -151,6 +151,7 @@ def test_uncompressed_file_is_read(tmp_path: Path) -> None:
     assert read_texts(tmp_path / "a.jsonl")[0] == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_a_line_of_forty_megabytes_is_read_whole(tmp_path: Path) -> None:
     long = "word and " * 4_500_000
     texts, _ = read_texts(write_rows(tmp_path / "a.json.gz", ["before", long, "behind"]))

@@ -117,6 +117,7 @@ def test_no_process_outlives_a_killed_parent() -> None:
     wait_for_the_end_of(pids)
 
 
+@pytest.mark.slow
 def test_pool_works_after_tokenizers_has_used_its_threads() -> None:
     code = (
         "import tokenizers; from tests.data.small_corpus import *\n"

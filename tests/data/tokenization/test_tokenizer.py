@@ -202,6 +202,7 @@ def test_a_path_may_be_the_file_or_its_folder(tmp_path: Path) -> None:
         read_tokenizer(tmp_path / "none", eos_token=EOS)
 
 
+@pytest.mark.slow
 def test_real_tokenizer_gives_the_expected_ids(shared: Path) -> None:
     real = read_tokenizer(shared / "data" / "tokenizer" / "tokenizer.json", eos_token=EOS)
     assert (real.vocab_size, real.eos_id) == (32_000, 2)

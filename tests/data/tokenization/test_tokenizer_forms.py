@@ -115,6 +115,7 @@ def c4_texts(shared: Path, number: int) -> list[str]:
         return [json.loads(line)["text"] for line in itertools.islice(lines, number)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REAL)
 def test_real_tokenizers_match_the_library_on_web_text(shared: Path, name: str) -> None:
     content = gzip.decompress((shared / "data" / "tokenizers" / f"{name}.json.gz").read_bytes())

@@ -165,6 +165,7 @@ def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
     assert result == uninterrupted and "sharpness/norm" in result
 
 
+@pytest.mark.slow
 def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(second_order, "DENSITY_STEPS", 10)
     uninterrupted, values = measure_spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())

@@ -75,6 +75,7 @@ def everything(request: pytest.FixtureRequest) -> DynamicsConfig:
     ).dynamics
 
 
+@pytest.mark.slow
 def test_measurement_has_no_side_effects_or_leaks(everything: DynamicsConfig, tmp_path: Path) -> None:
     """Covers more than 60 Hessian-vector products."""
     engine, recorder = measured_engine(everything, tmp_path)
@@ -109,6 +110,7 @@ def test_event_triggers_extra_statistics(tmp_path: Path) -> None:
     assert "loss_spike" in by_update[3][0] and by_update[3][2]
 
 
+@pytest.mark.slow
 def test_long_measurement_logs_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measurement_progress, "FIRST_SECONDS", 0.0)
     monkeypatch.setattr(measurement_progress, "NEXT_SECONDS", 0.0)

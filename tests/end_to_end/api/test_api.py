@@ -67,11 +67,13 @@ print(llama_c4.load.__name__)
 """
 
 
+@pytest.mark.slow
 def test_interrupt_does_not_leave_torch_half_imported() -> None:
     process = subprocess.run([sys.executable, "-c", INTERRUPTED_IMPORT], cwd=ROOT, capture_output=True, text=True)
     assert process.stdout.splitlines() == ["interrupted True", "load"], process.stderr
 
 
+@pytest.mark.slow
 def test_run_is_prepared_trained_and_loaded(micro: list[str], tmp_path: Path) -> None:
     overrides = [*micro, f"data.cache_dir={tmp_path / 'cache'}", "logging.progress=off", "run.on_finished=skip"]
     config = llama_c4.compose(*overrides)
@@ -89,6 +91,7 @@ def test_run_is_prepared_trained_and_loaded(micro: list[str], tmp_path: Path) ->
         llama_c4.compose("optim.lr=x", "optim.typo=1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("signum", "error"), [(signal.SIGINT, KeyboardInterrupt), (signal.SIGUSR2, StoppedError)], ids=["SIGINT", "SIGUSR2"]
 )
@@ -123,6 +126,7 @@ assert random.getstate() == before
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.slow
 def test_training_ignores_and_restores_the_callers_autocast_and_grad_mode(micro):
     plain = llama_c4.train(llama_c4.compose(*micro, "run.name=plain"))
     with torch.inference_mode(), torch.autocast("cpu"):

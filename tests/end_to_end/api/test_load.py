@@ -88,6 +88,7 @@ def test_generate_command_matches_the_python_api(run: LoadedRun, capfd: pytest.C
     assert capfd.readouterr().out == "\n"
 
 
+@pytest.mark.slow
 def test_report_shows_the_final_text_samples(run: LoadedRun, tmp_path: Path) -> None:
     stored = json.loads(Path("outputs/micro/samples.json").read_text())
     validation = TokenCache.open("cache").validation
@@ -189,6 +190,7 @@ def test_invalid_arguments_give_a_one_line_error(
     assert fragment in output.err and output.err.count("\n") == 1 and not output.out
 
 
+@pytest.mark.slow
 def test_model_trained_on_synthetic_data_cannot_generate(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -114,6 +114,7 @@ def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Pat
     assert "consensus/form" not in record and record["num_targets"] == reference.targets.numel()
 
 
+@pytest.mark.slow
 def test_packed_run_uses_the_mean_weights_and_per_worker_batches(micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     assert run_training(compose_config(overrides)) == 0
@@ -217,6 +218,7 @@ def test_sign_descent_reports_sharpness_in_its_norm(micro: list[str], tmp_path: 
     assert record["sharpness/norm"] > 0 and "sharpness/relative" not in record
 
 
+@pytest.mark.slow
 def test_finite_differences_match_the_exact_curvature(run_dir: Path) -> None:
     def analyse(*args: str) -> dict[str, Any]:
         assert main(["analyse", str(run_dir), "--at", "15", *ROUGH, *args]) == 0
@@ -227,6 +229,7 @@ def test_finite_differences_match_the_exact_curvature(run_dir: Path) -> None:
     assert differences["curv/probe_grad"] == pytest.approx(exact["curv/probe_grad"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_line_probe_matches_the_measurement_during_training(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [from_line(line) for line in (run_dir / "dynamics" / "scalars.jsonl").read_bytes().splitlines()]
     (row,) = (row for row in rows if row["update"] == 11)
@@ -244,6 +247,7 @@ def test_line_probe_matches_the_measurement_during_training(run_dir: Path, capsy
     assert "update 21" in error and "--at" in error
 
 
+@pytest.mark.slow
 def test_saved_probe_set_is_used_unless_it_does_not_fit_the_model(run_dir: Path, tmp_path: Path) -> None:
     ids = torch.arange(34).view(2, 1, 17)
     for name, first in (("mine", 0), ("other", 64)):

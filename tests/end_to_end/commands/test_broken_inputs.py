@@ -220,6 +220,7 @@ def test_corrupt_checkpoint_is_rejected_with_its_name(
     assert not (tmp_path / "hf").exists()
 
 
+@pytest.mark.slow
 def test_invalid_run_and_export_folders_are_rejected(
     micro: list[str], finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -244,6 +245,7 @@ def test_output_dir_that_cannot_be_created_is_rejected(
     assert_rejected(train_main([*micro, f"run.output_dir={path}"]), capsys, str(path), "run.output_dir")
 
 
+@pytest.mark.slow
 def test_diverged_run_exits_with_a_message_and_status(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -105,6 +105,7 @@ def test_long_evaluation_reports_progress(
     assert lines == [["evaluation:", f"{done:,}", "tokens"] for done in range(0, record["num_targets"], 16 * length)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["data.chain_seed=7", "data.train_tokens=9000"])
 def test_evaluation_on_another_cache_is_rejected_and_leaves_no_record(
     other: str, finished: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -122,6 +123,7 @@ def test_evaluation_on_another_cache_is_rejected_and_leaves_no_record(
 # --- export -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [".", "checkpoints/epoch-0002"])
 def test_export_reproduces_weights_and_logits_in_transformers(state: str, finished: Path, tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
@@ -150,6 +152,7 @@ def test_tokenizer_export_is_rejected_for_synthetic_data(
 # --- report and runs --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_report_and_runs_show_a_finished_run(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -205,6 +208,7 @@ def test_long_warmup_causes_a_warning(steps: int, percentage: str | None, micro:
     assert percentage is None or percentage in log
 
 
+@pytest.mark.slow
 def test_commands_find_a_run_by_its_listed_name(
     finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

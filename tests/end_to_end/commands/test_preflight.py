@@ -26,6 +26,7 @@ def test_valid_run_prints_its_estimate_and_writes_nothing(
     assert "checks passed" in output and not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_all_errors_are_reported_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -106,6 +107,7 @@ def test_run_too_large_to_measure_reports_hints_and_other_errors(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_campaign_is_checked_without_being_submitted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

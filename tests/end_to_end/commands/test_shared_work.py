@@ -48,6 +48,7 @@ def evaluations(run: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (run / "evaluations.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_analysis_jobs_write_the_same_files_as_the_direct_command(
     outputs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

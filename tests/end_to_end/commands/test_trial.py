@@ -28,6 +28,7 @@ def run_loop(overrides: list[str], changes: list[str]) -> dict[str, object]:
     return namespace
 
 
+@pytest.mark.slow
 def test_killed_loop_resumes_to_the_same_verdicts(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -61,6 +62,7 @@ def test_killed_loop_resumes_to_the_same_verdicts(
     assert "keep: trials/2" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_different_decay_rule_than_the_baseline_causes_a_warning(micro, tmp_path):
     for version in (1, 2):
         overrides = [*micro, "optim=normuon", f"optim.decay_version={version}", f"run.name=v{version}"]

@@ -169,6 +169,7 @@ def check(command: str, run: Path) -> None:
         pytest.fail(f"{command}: options were rejected (exit code {stop.code})")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("document", "command"), NOT_RUN)
 def test_unexecuted_commands_are_valid(document: str, command: str, run: Path) -> None:
     check(command, run)
@@ -290,6 +291,7 @@ def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path:
     assert read_sweep([f"--config-dir={tmp_path}", "hydra/launcher=ours"]).launch is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("document", "text"), CAMPAIGNS)
 def test_documented_campaigns_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "campaign.yaml").write_text(text)
@@ -297,6 +299,7 @@ def test_documented_campaigns_are_valid(document: str, text: str, tmp_path: Path
     assert compose_candidates(definition, tmp_path) and build_stages(definition, on="slurm")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("document", "text"), SWEEPS)
 def test_documented_sweeps_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "sweep").mkdir()

@@ -40,6 +40,7 @@ def assert_events_match_records(folder: Path) -> dict[str, list[tuple[int, float
     return events
 
 
+@pytest.mark.slow
 def test_resume_after_lost_updates_repeats_no_step(micro, tmp_path):
     config, folder = compose_config([*micro, "logger=tensorboard", "dynamics.norms=1"]), tmp_path / "runs" / "micro"
     assert run_training(config, stop=StopAt(14)) == 75
@@ -53,6 +54,7 @@ def test_resume_after_lost_updates_repeats_no_step(micro, tmp_path):
     assert [event.step for event in running_reader.Reload().Tensors("train/loss")] == list(range(2, 21, 2))
 
 
+@pytest.mark.slow
 def test_logger_enabled_on_resume_has_the_full_history(micro, tmp_path):
     folder = tmp_path / "runs" / "micro"
     assert run_training(compose_config(micro), stop=StopAt(30)) == 75
@@ -61,6 +63,7 @@ def test_logger_enabled_on_resume_has_the_full_history(micro, tmp_path):
     assert_events_match_records(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "num_runs"),
     [

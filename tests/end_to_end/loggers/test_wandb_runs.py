@@ -49,6 +49,7 @@ def count_local_metrics(folder: Path) -> Counter[tuple[int, str]]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["online", pytest.param("offline", marks=pytest.mark.slow)])
 def test_resumed_run_logs_every_value_once_at_increasing_steps(
     micro_cache: Path, tmp_path: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch, mode: str
@@ -104,6 +105,7 @@ class KillsWandb(StopAt):
         return False
 
 
+@pytest.mark.slow
 def test_training_survives_a_killed_wandb_process(micro_cache: Path, tmp_path: Path) -> None:
     with_wandb = compose_config(build_overrides(micro_cache, tmp_path / "with", "logging.wandb.mode=offline"))
     assert run_training(with_wandb, stop=KillsWandb(20)) == 0

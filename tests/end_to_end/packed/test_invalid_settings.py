@@ -156,6 +156,7 @@ def test_nonexistent_worker_is_rejected_early(checkpoint: str, command: str, out
     assert_rejected_early(outcomes[f"{command} {checkpoint}"], "--worker=4", "topology.num_workers=4", "0 to 3")
 
 
+@pytest.mark.slow
 def test_settings_suggested_for_insufficient_memory_fit(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -173,6 +174,7 @@ def test_settings_suggested_for_insufficient_memory_fit(
     assert train_main([*overrides, *hint.groups()]) == 0
 
 
+@pytest.mark.slow
 def test_epoch_not_divisible_among_workers_is_rejected(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -39,6 +39,7 @@ def format_list(values: tuple[float | None, ...]) -> str:
     return f"[{','.join(map(format_value, values))}]"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("streams", ["separate", "shared"])
 @pytest.mark.parametrize("extra", [[], ACCUMULATED, ["optim=accum_adamw", "optim.window=3"], ["loader=v1"]])
 def test_each_worker_matches_its_solo_run(streams: str, extra: list[str], micro_cache: Path, tmp_path: Path) -> None:
@@ -107,6 +108,7 @@ def test_diverged_worker_is_frozen_and_reported_while_others_continue(
     assert sorted(ours) == [0, 2] and all(torch.equal(ours[0][key], theirs[0][key]) for key in theirs[0])
 
 
+@pytest.mark.slow
 def test_commands_exclude_a_diverged_worker(
     diverged_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

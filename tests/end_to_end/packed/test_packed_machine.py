@@ -45,6 +45,7 @@ def test_compiled_run_matches_eager_run(topology: list[str], micro_cache: Path, 
     assert result(tmp_path / "runs" / "both")["loss"] == pytest.approx(result(eager)["loss"], rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [GOSSIP, ["topology=packed4_atc", "optim=accum_adamw"], [*IDENTITY]])
 def test_deterministic_run_is_reproducible(topology: list[str], micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*packed_overrides(micro_cache, tmp_path / "runs", topology, epochs=2), "runtime.deterministic=true"]
@@ -75,6 +76,7 @@ def baseline(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return runs / "micro"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", MACHINES)
 def test_runtime_settings_change_only_rounding(machine: str, baseline: Path, micro_cache: Path, tmp_path: Path) -> None:
     changes, rel = MACHINES[machine]

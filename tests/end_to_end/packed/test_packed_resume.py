@@ -56,6 +56,7 @@ def assert_equal_runs(a: Path, b: Path) -> None:
     assert_same(final_parts(a), final_parts(b))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_repeatedly_stopped_run_resumes_bitwise(variant: str, micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*variant_overrides(VARIANTS[variant], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
@@ -146,6 +147,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.002)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["awc", pytest.param("atc", marks=pytest.mark.slow)])
 def test_sigterm_saves_a_checkpoint_and_the_run_resumes(
     scheme: str, micro_cache: Path, tmp_path: Path, start: Start
@@ -207,6 +209,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
     return {str(p): p.read_bytes() for p in folder.rglob("*") if p.is_file() and p.name != ".lock"}
 
 
+@pytest.mark.slow
 def test_resume_flag_resumes_a_packed_run_and_rejects_another_topology(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -112,6 +112,7 @@ def test_the_result_repeats_the_final_validation(name: str, finished: dict[str, 
         assert summary["loss"] < rows(finished[name], "validation")[0]["loss"]
 
 
+@pytest.mark.slow
 def test_same_command_reproduces_the_run(finished: dict[str, Path], micro_cache: Path, tmp_path: Path) -> None:
     assert train_main(packed_overrides(micro_cache, tmp_path / "runs", TOPOLOGIES["atc"])) == 0
     again = tmp_path / "runs" / "micro"
@@ -332,6 +333,7 @@ EXTRA_FIGURES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXTRA_FIGURES)
 def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path: Path) -> None:
     assert main(["report", str(finished[name]), "--out", str(tmp_path / "r.html")]) == 0
@@ -342,6 +344,7 @@ def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path
     assert "packed; losses" in page and "nan" not in page.split("<h2>Details")[0]
 
 
+@pytest.mark.slow
 def test_report_and_run_list_mix_packed_and_single_model_runs(
     finished: dict[str, Path], micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

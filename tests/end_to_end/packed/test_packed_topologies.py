@@ -40,6 +40,7 @@ def topology_overrides(name: str, workers: int, cache: Path, folder: Path, *extr
     return packed_overrides(cache, folder / "runs", topology, workers=workers, epochs=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("name", NUM_WORKERS)
 def test_every_topology_lowers_the_loss_and_resumes_bitwise(
@@ -96,6 +97,7 @@ def test_resuming_with_a_changed_matrix_file_is_rejected(
     assert train_main(overrides) == 0
 
 
+@pytest.mark.slow
 def test_extended_constant_lr_run_matches_the_longer_run(micro_cache: Path, tmp_path: Path) -> None:
     flat = ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
     overrides = [*packed_overrides(micro_cache, tmp_path / "runs", GOSSIP, epochs=2), *flat]

@@ -98,6 +98,7 @@ def test_reconstructed_weights_are_exported_with_an_error_bound(
     assert "--update -1: " in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_published_run_can_be_evaluated_and_analysed(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,6 +124,7 @@ def test_published_run_can_be_evaluated_and_analysed(
     assert all(f"`{key}`" in (analyses / "README.md").read_text() and key in record for key in ANALYSIS_DESCRIPTIONS)
 
 
+@pytest.mark.slow
 def test_run_published_without_resume_state_evaluates_but_cannot_resume(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

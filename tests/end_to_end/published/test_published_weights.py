@@ -144,6 +144,7 @@ def test_speedrun_weights_between_checkpoints_are_exported_as_safetensors(weight
     assert main(["export", "theirs", "--as", "transformers", "--to", "other"]) == 2
 
 
+@pytest.mark.slow
 def test_token_file_models_generate_with_a_tokenizer_in_the_run_folder(
     weights: dict[str, Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,6 +58,7 @@ def run_reading_commands(folder: Path, out: Path, capsys: pytest.CaptureFixture[
     return outputs
 
 
+@pytest.mark.slow
 def test_without_locks_runs_can_be_read_but_not_started(
     runs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -72,6 +73,7 @@ def test_without_locks_runs_can_be_read_but_not_started(
         cluster.detach(runs / "sweeps" / "local-1")
 
 
+@pytest.mark.slow
 def test_read_only_runs_can_be_read_and_writes_fail_cleanly(
     read_only: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

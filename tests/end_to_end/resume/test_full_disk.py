@@ -98,6 +98,7 @@ def test_run_fails_cleanly_on_a_full_disk_and_resumes(
     assert_same(final_parts(folder), final_parts(reference_run))
 
 
+@pytest.mark.slow
 def test_no_measurement_is_lost_on_a_full_disk(
     micro: list[str], small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -301,6 +302,7 @@ def memoize(renderer: Callable[..., object]) -> Callable[..., object]:
     return render_once
 
 
+@pytest.mark.slow
 def test_failed_report_leaves_the_previous_report_intact(
     reference_run: Path, small_disk: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

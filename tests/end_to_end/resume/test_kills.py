@@ -30,6 +30,7 @@ def uninterrupted(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -
     return runs / "micro"
 
 
+@pytest.mark.slow
 def test_repeatedly_killed_run_resumes_from_its_latest_checkpoint(
     micro: list[str], uninterrupted: Path, tmp_path: Path, start: Start
 ) -> None:
@@ -142,6 +143,7 @@ def test_signal_during_training_saves_a_checkpoint_and_the_run_resumes(
     assert len((folder / "lineage.jsonl").read_text().splitlines()) == 2
 
 
+@pytest.mark.slow
 def test_signal_interrupts_the_final_evaluation(micro: list[str], tmp_path: Path, start: Start) -> None:
     folder, overrides = tmp_path / "runs" / "micro", [*micro, "training.total_tokens=560"]
     process = start(*overrides, "evaluation.batch_size=1", pauses_at=folder / "final.pt")
@@ -153,6 +155,7 @@ def test_signal_interrupts_the_final_evaluation(micro: list[str], tmp_path: Path
     assert json.loads((folder / "result.json").read_text())["num_targets"] == 999
 
 
+@pytest.mark.slow
 def test_concurrent_attempts_never_share_a_run_folder(micro: list[str], tmp_path: Path, start: Start) -> None:
     first, second = start(*micro, *LONGER), start(*micro, *LONGER)
     codes = sorted([first.wait(), second.wait()])

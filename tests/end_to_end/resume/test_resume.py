@@ -155,6 +155,7 @@ def test_on_finished_rejects_skips_or_restarts_a_finished_run(micro: list[str], 
     assert (tmp_path / "runs" / "micro.old-1" / "result.json").exists()
 
 
+@pytest.mark.slow
 def test_resume_flag_ignores_a_saved_restart_setting(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -171,6 +172,7 @@ def test_resume_flag_ignores_a_saved_restart_setting(
     assert str(tmp_path / "runs" / "micro.old-1") in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_extended_constant_schedule_equals_a_longer_run(micro: list[str], tmp_path: Path) -> None:
     flat = [*micro, "lr_schedule=constant", "lr_schedule.warmup_steps=2"]
     long = [*flat, "training.total_tokens=4480"]
@@ -185,6 +187,7 @@ def test_extended_constant_schedule_equals_a_longer_run(micro: list[str], tmp_pa
 WSD = ["lr_schedule=wsd", "lr_schedule.warmup_steps=2"]  # 2,016 of 2,240 targets at the peak, then the decay
 
 
+@pytest.mark.slow
 def test_wsd_extended_before_its_decay_equals_a_longer_run(micro: list[str], tmp_path: Path) -> None:
     long = [*micro, *WSD, "training.total_tokens=4480"]
     assert run([*long, "run.name=long"])[0] == 0

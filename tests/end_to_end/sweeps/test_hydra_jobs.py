@@ -89,6 +89,7 @@ def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
     assert log.count(" parameters, ") == capsys.readouterr().out.count(" parameters, ") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "debug", pytest.param("local", marks=pytest.mark.slow)])
 def test_the_jobs_of_a_sweep_apply_everything(lab, launcher):
     assert main(["train", "-m", *write_experiment(EVERYTHING), f"hydra/launcher={launcher}", *lab, *GRID]) == 0
@@ -113,6 +114,7 @@ def test_a_slurm_job_applies_everything(slurm, lab):
     assert hydra_id.removesuffix("_0") == slurm_id
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_campaign_apply_everything(lab):
     folder, experiment = write_experiment(EVERYTHING)
     overrides = [experiment, *(text for text in lab if not text.startswith("run.")), "hydra.verbose=lab"]
@@ -131,6 +133,7 @@ def test_the_runs_of_a_campaign_apply_everything(lab):
     assert "renamed" in load_job(Path("study_runs/stages/a/configs/000.yaml")).settings
 
 
+@pytest.mark.slow
 def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):
     monkeypatch.setattr("llama_c4.launch.sweeps.packed_sweep.plan_packs", lambda runs: [runs])
     pickler = "+hydra.callbacks.pickle._target_=hydra.experimental.callbacks.PickleJobInfoCallback"
@@ -195,6 +198,7 @@ def test_the_files_show_extra_nodes_but_no_secrets(lab, monkeypatch):
     assert not [path for path, (content, _) in read_files(RUN).items() if b"s3cr3t" in content]
 
 
+@pytest.mark.slow
 def test_a_job_sees_the_timestamp_of_its_command(lab):
     stamp = "t${now:%S_%f}"
     assert main(["train", "-m", "hydra/launcher=debug", *lab, f"run.name={stamp}", f"+note={stamp}", RECORDER]) == 0
@@ -202,6 +206,7 @@ def test_a_job_sees_the_timestamp_of_its_command(lab):
     assert event["note"] == Path(event["output_dir"]).name
 
 
+@pytest.mark.slow
 def test_only_a_run_that_trains_writes_into_its_folder(lab):
     command = ["train", *write_experiment(EVERYTHING), *lab]
     assert main(["train", *lab, STOP]) == 75
@@ -220,6 +225,7 @@ def test_only_a_run_that_trains_writes_into_its_folder(lab):
     check_everything_applied(RUN)
 
 
+@pytest.mark.slow
 def test_resume_keeps_the_files_and_executes_nothing_from_them(lab, capsys):
     assert main(["train", *write_experiment(EVERYTHING), *lab, STOP]) == 75
     assert [(event["status"], event["value"]) for event in read_events("job_end")] == [("FAILED", "StoppedError")]
@@ -259,6 +265,7 @@ def test_the_output_directory_of_a_calling_application_can_be_the_run_folder(lab
     assert list(find_run_folders(Path("runs"))) == [RUN]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [[], ["-m"]], ids=["single", "sweep"])
 def test_a_custom_optimizer_can_use_the_output_directory(lab, mode):
     assert main(["train", *mode, *lab, *CUSTOM, "hydra.job.chdir=true"]) == 0

@@ -61,6 +61,7 @@ def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, 
     assert list(Path().iterdir()) == [Path("runs")]
 
 
+@pytest.mark.slow
 def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch):
     slurm = FakeSlurm(tmp_path)
     slurm.install()
@@ -158,6 +159,7 @@ def test_unusable_plugin_settings_are_rejected_by_name(overrides, capsys):
     assert overrides.partition("=")[0] in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_another_application_is_unaffected_and_its_task_is_never_skipped():
     Path("app.py").write_text(
         "import sys, hydra\n"

@@ -101,6 +101,7 @@ def list_keys(schema):
             yield name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["typed", "file"])
 @pytest.mark.parametrize(
     "name", [pytest.param(key, marks=[pytest.mark.slow] if "help" in key else []) for key in list_keys(HydraConf)]

@@ -115,6 +115,7 @@ def parse_suggested_commands(text: str) -> list[list[str]]:
     return [shlex.split(part)[1:] for part in text.split("`") if part.startswith("llama-c4 ")]
 
 
+@pytest.mark.slow
 def test_missing_caches_are_reported_before_the_first_job_with_one_command_each(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -135,6 +136,7 @@ def test_missing_caches_are_reported_before_the_first_job_with_one_command_each(
     assert main(["preflight", "-m", *overrides]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -153,6 +155,7 @@ def test_prepare_command_for_a_sweep_file_describes_a_single_run(
     assert name == "prepare" and compose_config(args).data.name == "sample" and not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_cache_is_opened_once_and_finished_runs_do_not_need_it(
     micro: list[str],
     micro_cache: Path,

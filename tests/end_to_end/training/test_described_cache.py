@@ -45,6 +45,7 @@ def read_suggested_overrides(capsys: pytest.CaptureFixture[str]) -> list[str]:
     return command[2:]
 
 
+@pytest.mark.slow
 def test_cache_dir_is_enough_to_train_and_to_extend_the_cache(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", *SIZE, *TEXTS, "data.train_tokens=9000", CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)
@@ -59,6 +60,7 @@ def test_cache_dir_is_enough_to_train_and_to_extend_the_cache(texts: Path, capsy
     assert re.search(r"data\.shard_tokens=5000.*\b4000\b", capsys.readouterr().err)
 
 
+@pytest.mark.slow
 def test_suggested_command_keeps_a_full_batch_recipe(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     length = ["trainer=full_batch", "training.total_updates=30", "data.fixed_tokens=1024"]
     overrides = ["model=tiny", "model.context_length=32", *length, *TEXTS, "data.train_tokens=2000", CACHE_DIR]
@@ -68,6 +70,7 @@ def test_suggested_command_keeps_a_full_batch_recipe(texts: Path, capsys: pytest
     assert suggested.training.total_updates == 30
 
 
+@pytest.mark.slow
 def test_prepare_detects_changed_files(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command = ["prepare", *SIZE, *TEXTS, CACHE_DIR]
     assert main(command) == 0
@@ -86,6 +89,7 @@ def test_prepare_detects_changed_files(texts: Path, capsys: pytest.CaptureFixtur
     assert "train files: 07.txt" in stderr and "08b.txt" in stderr and "09.txt" not in stderr
 
 
+@pytest.mark.slow
 def test_moved_or_edited_sources_are_checked_against_the_default_cache(
     texts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -120,6 +124,7 @@ def test_moved_or_edited_sources_are_checked_against_the_default_cache(
     assert not capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_cache_mismatch_suggests_a_new_cache_dir_per_corpus(texts: Path) -> None:
     assert main(["prepare", *SIZE, *TEXTS]) == 0
     for number in (2, 3):
@@ -134,6 +139,7 @@ def test_cache_mismatch_suggests_a_new_cache_dir_per_corpus(texts: Path) -> None
             assert main(["prepare", *suggested]) == 0
 
 
+@pytest.mark.slow
 def test_conflicting_settings_are_rejected_with_both_values(texts: Path) -> None:
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     overrides = [*SIZE, CACHE_DIR, "model.vocab_size=400", "data.shuffle_seed=9", "optim.lr=1", "runtime.seed=4"]
@@ -144,6 +150,7 @@ def test_conflicting_settings_are_rejected_with_both_values(texts: Path) -> None
     assert "optim.lr" not in message and "runtime.seed" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["outputs/caches/markov-4096", "a b"])
 def test_suggested_commands_can_be_pasted_into_a_shell(
     folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -176,6 +183,7 @@ def test_suggested_budget_fits_a_small_corpus(texts: Path, capsys: pytest.Captur
     assert work.plan.total_blocks == blocks
 
 
+@pytest.mark.slow
 def test_hydra_flags_show_settings_read_from_the_cache(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     Path("conf/experiment").mkdir(parents=True)
@@ -191,6 +199,7 @@ def test_hydra_flags_show_settings_read_from_the_cache(texts: Path, capsys: pyte
     assert "vocab_size: 280" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_loader_v1_is_suggested_for_less_than_one_shard_group(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", *SIZE, *TEXTS, "data.train_tokens=3000", CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)
@@ -199,6 +208,7 @@ def test_loader_v1_is_suggested_for_less_than_one_shard_group(texts: Path, capsy
         open_run_inputs(compose_config(usual := [*SIZE, CACHE_DIR, "training.total_tokens=1024"]), usual)
 
 
+@pytest.mark.slow
 def test_command_suggested_for_another_vocabulary_keeps_the_source(texts: Path) -> None:
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     overrides = [*SIZE, CACHE_DIR, "model.vocab_size=290"]

@@ -61,6 +61,7 @@ def without_times(run_dir: Path) -> list[dict[str, object]]:
     return [row for row in records(run_dir) if row["kind"] != "dynamics_time"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [WHOLE_SET, SMALL_BATCHES], ids=["full batch", "small batches"])
 def test_statistics_do_not_change_training_and_survive_stops(
     batch: list[str], micro: list[str], tmp_path: Path
@@ -82,6 +83,7 @@ def test_statistics_do_not_change_training_and_survive_stops(
     assert "scalars.jsonl" not in read_log(runs / "micro"), "no warning about missing rows"
 
 
+@pytest.mark.slow
 def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_path: Path) -> None:
     """The search polls for a stop before each HVP, and a resumed run continues it."""
     runs = tmp_path / "runs"
@@ -98,6 +100,7 @@ def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_p
     assert_same(final_parts(runs / "micro"), final_parts(runs / "plain"))
 
 
+@pytest.mark.slow
 def test_rows_without_a_checkpoint_are_truncated_even_with_dynamics_off(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "dynamics=basic"], stop_at=9) == 75
     for state in (tmp_path / "runs" / "micro" / "rescue").glob("*.pt"):
@@ -109,6 +112,7 @@ def test_rows_without_a_checkpoint_are_truncated_even_with_dynamics_off(micro: l
     assert kept == {"dynamics/scalars.jsonl", "dynamics/units.json"} and not actual["dynamics/scalars.jsonl"]
 
 
+@pytest.mark.slow
 def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "run.name=plain"]) == 0
     plain = tmp_path / "runs" / "plain" / "final.pt"
@@ -119,6 +123,7 @@ def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Pa
     assert_same(final_parts(tmp_path / "runs" / "micro"), final_parts(plain.parent))
 
 
+@pytest.mark.slow
 def test_deleted_measurements_are_reported_on_resume_and_in_the_report(micro: list[str], tmp_path: Path) -> None:
     overrides, folder = [*micro, *WHOLE_SET, "dynamics.norms=1"], tmp_path / "runs" / "micro"
     assert run(overrides, stop_at=9) == 75

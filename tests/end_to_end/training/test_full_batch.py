@@ -108,6 +108,7 @@ def test_minibatch_run_on_a_fixed_set_logs_its_passes(micro: list[str], tmp_path
     assert "micro-batches of 3 x 16, runtime.compile=false, loss=plain, allocator=" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulator", ["float32", "int64"])
 def test_repeatedly_stopped_run_resumes_bitwise_without_duplicate_rows(
     accumulator: str, micro: list[str], tmp_path: Path

@@ -22,6 +22,7 @@ def test_run_stays_finished_if_text_samples_fail(error, code, micro, tmp_path, m
     assert str(error) in (run / "run.log").read_text()
 
 
+@pytest.mark.slow
 def test_failing_statistic_does_not_change_training(micro, tmp_path, monkeypatch):
     monkeypatch.setitem(STATISTICS, "singular_values", Mock(side_effect=torch.linalg.LinAlgError("no convergence")))
     assert main(["train", *micro, "run.name=plain"]) == 0

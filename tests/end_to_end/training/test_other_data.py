@@ -36,6 +36,7 @@ def last_evaluation(run: Path) -> dict[str, object]:
 # --- caches -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corpus", ["another chain", "another text of the same settings"])
 def test_replaced_cache_is_rejected_and_the_suggested_command_restores_it(
     corpus: str, micro: list[str], texts: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -70,6 +71,7 @@ def test_replaced_cache_is_rejected_and_the_suggested_command_restores_it(
     assert (last_evaluation(run)["loss"], last_evaluation(run)["cache_identity"]) == (result["loss"], trained_on)
 
 
+@pytest.mark.slow
 def test_evaluate_and_export_need_only_the_cache(texts: list[str], tmp_path: Path) -> None:
     run, tokenizer = tmp_path / "runs" / "micro", tmp_path / "corpus" / "tokenizer.json"
     assert main(["prepare", *texts]) == train_main(texts) == 0
@@ -80,6 +82,7 @@ def test_evaluate_and_export_need_only_the_cache(texts: list[str], tmp_path: Pat
     assert main(["export", str(run), "--to", str(tmp_path / "hf"), "--tokenizer"]) == 0
 
 
+@pytest.mark.slow
 def test_extended_cache_is_accepted_for_an_earlier_run(texts: list[str], tmp_path: Path) -> None:
     assert main(["prepare", *texts, "data.train_tokens=1100"]) == train_main(texts) == 0
     before = TokenCache.open(tmp_path / "cache").identity
@@ -106,6 +109,7 @@ def other_tokenizer(tmp_path: Path) -> Path:
 CACHE_COMMANDS = (["prepare"], ["prepare", "--verify"], ["train"])
 
 
+@pytest.mark.slow
 def test_vocabulary_size_mismatch_is_rejected_by_every_command(
     texts: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -120,6 +124,7 @@ def test_vocabulary_size_mismatch_is_rejected_by_every_command(
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_different_tokenizer_of_the_same_size_is_rejected_by_fingerprint(
     texts: list[str], other_tokenizer: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -138,6 +143,7 @@ def test_eos_token_outside_the_vocabulary_is_rejected(texts: list[str], capsys: 
     assert_rejected(code, capsys, "data.eos_token='<|endoftext|>'", "vocabulary")
 
 
+@pytest.mark.slow
 def test_document_end_must_be_the_eos_token_of_the_cache(
     texts: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

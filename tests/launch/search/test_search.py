@@ -74,6 +74,7 @@ def write_config(name, text):
     path.write_text(text)
 
 
+@pytest.mark.slow
 def test_trials_and_optimum_match_plain_optuna(capsys):
     train = Objective()
     assert search(train, 5, LR, EARLY_TPE, "hydra.sweeper.n_jobs=1", "hydra.sweeper.sampler.seed=7") == 0
@@ -121,6 +122,7 @@ def test_an_interrupted_stored_grid_covers_every_cell():
     assert set(train.lrs) == {1, 2, 3, 4, 5, 6} and len(train.lrs) == 7
 
 
+@pytest.mark.slow
 def test_a_stored_study_rejects_other_fixed_settings_but_not_another_space(capsys):
     train, study = Objective(), [STORAGE, "hydra.sweeper.study_name=mine"]
     assert search(train, 1, LR, *study, "optim.weight_decay=0.3") == 0
@@ -137,12 +139,14 @@ def test_results_are_stored_above_directories_that_depend_on_the_trial():
     assert list(Path("o/sweeps").glob("search-*/optimization_results.yaml"))
 
 
+@pytest.mark.slow
 def test_a_diverged_trial_neither_ends_the_search_nor_is_retrained():
     train = Objective({0: DivergedError("nan")})
     assert search(train, 4, LR, EARLY_TPE) == search(train, 4, LR, EARLY_TPE) == 0
     assert len(train.lrs) == 4 and read_results()["best_value"] == min(map(compute_loss, train.lrs[1:]))
 
 
+@pytest.mark.slow
 def test_a_crash_ends_the_search_unless_it_is_tolerated(capsys):
     train = Objective(dict.fromkeys([0, 2], TrainingError("disk full")))
     assert search(train, 4, LR) == 1 and len(train.lrs) == 2
@@ -160,6 +164,7 @@ def test_sigterm_outside_training_exits_with_75():
     assert search(lambda config, work: signal.raise_signal(signal.SIGTERM), 2, LR) == 75
 
 
+@pytest.mark.slow
 def test_a_search_runs_only_once_at_a_time():
     codes = []
 
@@ -191,6 +196,7 @@ def test_every_trial_gets_a_separate_folder(name):
     assert (names == [f"lr{lr}" for lr in train.lrs]) == name.startswith("lr")
 
 
+@pytest.mark.slow
 def test_the_loss_of_another_recipe_with_the_same_name_is_not_reused():
     train = Objective()
     for seed in (1, 2):
@@ -198,6 +204,7 @@ def test_the_loss_of_another_recipe_with_the_same_name_is_not_reused():
     assert len({run_folder(config) for config in train.configs}) == 2
 
 
+@pytest.mark.slow
 def test_text_null_and_list_values_pass_through_the_sweeper():
     train = Objective()
     space = ["optim.grad_clip=null,0.5", "logging.wandb.project=007,1E2", "logging.wandb.tags=[1e3,a],[1e3,b]"]

@@ -244,6 +244,7 @@ def test_local_jobs_honor_time_limit_memory_name_and_folder(tmp_path, monkeypatc
     assert {json.loads(path.read_text())["device"] for path in Path("sweep").glob("stages/a/slots/*.json")} == {0}
 
 
+@pytest.mark.slow
 def test_analyses_apply_or_reject_the_rest_of_a_launcher_file():
     text = "# @package _global_\ndefaults: [override /hydra/launcher: submitit_slurm]\n"
     write_config("hydra/launcher/env", text + "hydra: {job: {env_set: {A: b}}, launcher: {qos: q}}")

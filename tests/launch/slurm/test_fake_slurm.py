@@ -365,6 +365,7 @@ def test_waiting_follows_a_preempted_job_to_its_end(
     assert capsys.readouterr().out.splitlines() == ["1 running", "1 stopped", "1 running", "1 succeeded"]
 
 
+@pytest.mark.slow
 def test_waiting_gives_up_on_a_job_that_left_the_queue_without_a_result(folder: Path, single: list[Stage]) -> None:
     SlurmCluster(accounting_timeout_seconds=0.6).wait(folder, single)
     assert state(folder, single) == "unknown"

@@ -34,6 +34,7 @@ P20M, P50M = 20_403_520, 48_507_392
 JOBS = {"20m": 6, "50m": 4, "90m": 2}
 
 
+@pytest.mark.slow
 def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinition, tmp_path: Path) -> None:
     history = {(P50M, 1): [1e5, 9e9, 2e5], (P20M, 4): [1.0]}
     forecast = forecast_stages(
@@ -113,6 +114,7 @@ def test_a_matching_cache_has_no_errors(tree: dict[str, Any], micro_cache: Path,
     assert check_data(micro(tree, micro_cache, tmp_path)["first"]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "expected"),
     [("data.successors=5", "successors"), ("training.total_tokens=1048576", "llama-c4 prepare")],
@@ -142,6 +144,7 @@ def test_conflicting_data_in_one_cache_suggests_separate_caches(tmp_path: Path) 
     assert "llama-c4 prepare " in error
 
 
+@pytest.mark.slow
 def test_launcher_errors_are_reported_before_anything_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

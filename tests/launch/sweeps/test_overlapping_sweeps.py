@@ -76,6 +76,7 @@ def test_only_missing_runs_are_submitted(submit, layout):
     assert submit("1,2", layout, gone=["1_0", "1_1"]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_reordered_values_keep_their_folder_and_slots(submit, layout):
     submit("1,2", layout)
@@ -84,6 +85,7 @@ def test_reordered_values_keep_their_folder_and_slots(submit, layout):
     assert list_slots()["2"][:2] == list_slots()["1_1"][:2]
 
 
+@pytest.mark.slow
 def test_plans_without_recipe_identities_are_matched(submit):
     submit("1,2")
     (plan,) = Path().rglob("plan.json")
@@ -92,6 +94,7 @@ def test_plans_without_recipe_identities_are_matched(submit):
     assert submit("1,2,3") == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "[]", '{"runs": [1]}'])
 def test_a_corrupt_plan_of_another_sweep_causes_a_warning(submit, text, capsys):
     submit("1")
@@ -108,6 +111,7 @@ def test_a_sweep_waits_for_and_reports_only_its_runs_in_another_sweep(submit, mo
     assert "(optim.lr=2): diverged" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_larger_batch_of_a_search_submits_only_new_trials(submit):
     pytest.importorskip("optuna")
@@ -115,6 +119,7 @@ def test_a_larger_batch_of_a_search_submits_only_new_trials(submit):
     assert list(map(len, batches)) == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_queued", [True, False])
 def test_the_run_folder_of_another_recipe_is_rejected(submit, fake, is_queued):
     if is_queued:

@@ -43,6 +43,7 @@ def _without_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweep, "open_data", with_tokens)
 
 
+@pytest.mark.slow
 def test_a_grid_grows_until_its_optimum_is_inside(capsys: pytest.CaptureFixture[str]) -> None:
     train = Valley(0.016)
     assert run_sweep(["optim.lr=2e-3,4e-3,8e-3", "widen=3"], train=train) == 0
@@ -53,6 +54,7 @@ def test_a_grid_grows_until_its_optimum_is_inside(capsys: pytest.CaptureFixture[
     assert "0.016" in last and "more job" not in last
 
 
+@pytest.mark.slow
 def test_only_combinations_with_an_edge_optimum_grow_with_all_seeds() -> None:
     train = Valley(0.004)  # 0.008 with the larger beta2
     overrides = ["optim.lr=2e-3,4e-3,8e-3", "optim.beta2=0.95,0.999", "runtime.seed=1,2", "widen=3"]
@@ -100,6 +102,7 @@ def test_a_detached_sweep_grows_when_the_command_is_repeated(
     assert submitted == [[0.004, 0.008], [0.004, 0.008], [0.016, 0.032]]
 
 
+@pytest.mark.slow
 def test_a_sweep_file_can_set_widen_and_the_command_line_overrides_it(tmp_path: Path) -> None:
     file = tmp_path / "my" / "sweep" / "grid.yaml"
     file.parent.mkdir(parents=True)

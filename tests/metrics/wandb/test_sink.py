@@ -83,6 +83,7 @@ def test_every_record_is_logged_under_its_kind(tmp_path: Path) -> None:
     assert record["display_name"] == "run" and record["config"]["optim"] == {"lr": 0.1} and piece["exit"] == 1
 
 
+@pytest.mark.slow
 def test_run_from_an_earlier_version_resumes(tmp_path: Path, wandb_server: WandbServer) -> None:
     wandb_server.rows["abc123"].append({"train/loss": 3.0, "global_step": 40, "_step": 40})  # step = update
     run = Sink(tmp_path / "run", settings=ONLINE)
@@ -118,7 +119,8 @@ import os, signal, sys
 from pathlib import Path
 from llama_c4.metrics.wandb.run_identity import WandbRun
 from llama_c4.metrics.wandb.sink import WandbSink
-sink = WandbSink(Path(sys.argv[1]), WandbRun(id="a", mode="offline"), config={}, written=lambda: update, message=print)
+run = WandbRun(id="a", mode="offline")
+sink = WandbSink(Path(sys.argv[1]), run, config={}, count_records=lambda: update, message=print)
 for update in range(1, 51):
     sink.write({"kind": "train", "update": update, "loss": 3.0})
 assert "wandb" not in sys.modules
@@ -176,6 +178,7 @@ def descendants(name: str) -> list[int]:
     return sorted(set(pids))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["wandb-core", "python"])
 def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> None:
     run, before = Sink(tmp_path / "run"), set(descendants(name))
@@ -210,6 +213,7 @@ def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypat
     assert len(run.messages) == 1 and "0.5 seconds" in run.messages[0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("wandb_server")
 def test_missing_api_key_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WANDB_API_KEY")

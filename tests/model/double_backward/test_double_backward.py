@@ -20,6 +20,7 @@ def draw(*shape: int, seed: int = 0) -> Tensor:
     return torch.randn(shape, generator=random, dtype=torch.float64).requires_grad_()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("masked", [False, True])
 def test_attention_value_and_derivatives_are_correct(masked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(attention.QUERIES_PER_SLICE, "cpu", 2)

@@ -66,6 +66,7 @@ def block_indices(mask: BlockMask, name: str) -> list[list[int]]:
     return [row[:count].tolist() for count, row in zip(counts.tolist(), indices, strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_differentiable_on_a_cpu")
 @pytest.mark.parametrize("workers", [None, 2])
 def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
@@ -84,6 +85,7 @@ def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
     torch.testing.assert_close(results["flex"], results["reference"], rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_differentiable_on_a_cpu")
 def test_the_speedrun_model_equals_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens, results = documents(1, 300), {}

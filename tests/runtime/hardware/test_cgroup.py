@@ -104,6 +104,7 @@ def group() -> Iterator[Path]:
         child.rmdir()
 
 
+@pytest.mark.slow
 def test_limit_of_a_real_cgroup_is_detected(group: Path) -> None:
     code = (
         f"import os, pathlib; pathlib.Path({str(group / 'cgroup.procs')!r}).write_text(str(os.getpid()))\n"

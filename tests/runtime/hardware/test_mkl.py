@@ -44,6 +44,7 @@ def run_matmul(*arguments: str) -> str:
     return subprocess.run(command, env=verbose, capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.slow
 @has_avx512
 def test_avx512_setting_selects_avx512_kernels_on_any_vendor() -> None:
     printed = run_matmul("avx512", "cpu")
@@ -52,6 +53,7 @@ def test_avx512_setting_selects_avx512_kernels_on_any_vendor() -> None:
     assert float(printed.partition("error: ")[2].split()[0]) < 1e-4  # sums of 500 products of order 1 in float32
 
 
+@pytest.mark.slow
 @has_avx512
 def test_default_and_auto_on_gpu_leave_mkl_unchanged() -> None:
     baseline = run_matmul("default", "cpu")
@@ -61,6 +63,7 @@ def test_default_and_auto_on_gpu_leave_mkl_unchanged() -> None:
     assert (AVX512_BANNER in printed) == (AVX512_BANNER in baseline)
 
 
+@pytest.mark.slow
 @has_avx512
 def test_avx512_is_rejected_after_the_first_matmul() -> None:
     if AVX512_BANNER in run_matmul("default", "cpu"):

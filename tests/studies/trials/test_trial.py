@@ -212,6 +212,7 @@ def test_kill_does_not_change_the_verdict(is_written, baseline, write, monkeypat
     assert len(read_changes(baseline)) == 1
 
 
+@pytest.mark.slow
 def test_concurrent_trials_are_all_recorded(baseline, write):
     changes = [write(f"change {number}", [3.41]) for number in range(6)]
     with ThreadPoolExecutor() as pool:
