@@ -1,4 +1,4 @@
-"""A batch of blocks (sequences of T targets, the predicted tokens), and the host buffer that assembles it."""
+"""A batch of token sequences, and the host buffer that assembles it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ IGNORE_INDEX = -100
 
 @dataclass(frozen=True, eq=False)
 class Batch:
-    """B blocks of T targets.
+    """B sequences of T tokens, where T is the context length.
 
     Attributes:
-        tokens: Inputs, int64 [B, T]; 0 where a block is padded.
-        targets: The next token after each input, int64 [B, T]; -100 where a block is padded.
-        num_targets: Number of targets, excluding padding.
+        tokens: Inputs, int64 [B, T]; 0 where a sequence is padded.
+        targets: The next token after each input, int64 [B, T]; -100 where a sequence is padded.
+        num_targets: Number of target tokens, excluding padding.
     """
 
     tokens: Tensor
@@ -31,7 +31,7 @@ def split_among_workers(batch: Batch, num_workers: int) -> Batch:
     """Split a batch among N simulated decentralized workers: worker i gets rows i, i + N, i + 2N, ….
 
     Args:
-        batch: Consecutive blocks of the stream, [N·B, T].
+        batch: Consecutive sequences of the stream, [N·B, T].
         num_workers: N.
     Returns:
         Views of shape [N, B, T]. `num_targets` is still the total over all workers.

@@ -2,29 +2,29 @@
 
 A cache is a folder with the shards of two splits, `train` and `validation`, an exact copy of the tokenizer, and
 `manifest.json`, which is written last. A split is the concatenation of its shards, and every shard except the last has
-`shard_tokens` tokens. Training reads a split in blocks: sequences of T + 1 tokens, which give T targets (predicted
-tokens). This module does not import torch, so that a cache can be inspected on a login node.
+`shard_tokens` tokens. Training reads a split in sequences (`blocks` in the code) of T + 1 tokens, which give T inputs
+and T targets for context length T. This module does not import torch, so that a cache can be inspected on a login node.
 
 Manifest keys:
 
-    format, version, dtype      FORMAT, VERSION, DTYPE
-    identity                    see `compute_manifest_identity`
-    vocab_size, eos_id          V; the token after each document (null for `markov`)
+    format, version, dtype      `CACHE_FORMAT`, `CACHE_VERSION`, `TOKEN_DTYPE`
+    identity                    SHA-256 of the rest of the manifest; see `compute_manifest_identity`
+    vocab_size, eos_id          V; the token after each document (null for the synthetic source, `data=markov`)
     shard_tokens                tokens per full shard
     source                      `kind`, and the settings that identify the corpus
     tokenizer                   `origin` (file, train or a repository), `revision`, `fingerprint` (SHA-256 of the file),
-                                `vocab_size`, `eos_token`; null for `markov`. `whole` is true or absent, and
-                                records how added tokens were encoded; see `Tokenizer.is_whole`
+                                `vocab_size`, `eos_token`; null for `markov`. `whole` is true if the tokenizer's added
+                                tokens were used and make a difference; see `Tokenizer.is_whole`
     shuffle                     size (`documents`) and `seed` of the shuffle buffer; null for `markov`
     entropy_floor, entropy_std  entropy rate and standard deviation of -ln p, nats per token; null or absent for text
     validation_complete         whether the cache has the entire validation split
     rows                        only with sequence packing: `context_length` (T, for rows of T + 1 tokens) and
-                                `longest_document`
+                                `longest_document` (the length in tokens to which documents are truncated)
     ancestors                   the caches that were extended to build this cache: `identity`, and `train_tokens`, the
                                 length of the shared training prefix
     splits                      `train` and `validation`, each with
         tokens, documents, text_bytes   totals; `text_bytes` counts UTF-8 bytes
-        complete                        whether the source is exhausted
+        complete                        whether the split contains its entire source
         shards                          `file`, `tokens`, `sha256` and, if nonzero, `unknown` (unknown-token count) of
                                         each shard; a partial last shard has its token count in its name, as in
                                         train-00007-1234567.bin
@@ -110,12 +110,12 @@ class TokenSplit:
         num_tokens: Total over all shards.
         num_documents: Documents that start or end in the shards; 0 for a synthetic source.
         text_bytes: UTF-8 bytes of the documents; None if the source has no text or the split ends inside a document.
-        complete: Whether the source is exhausted. A complete split can never be extended, so the shuffle order of its
-            last shard group is final.
+        complete: Whether the split contains its entire source. A complete split can never be extended, so the loader
+            may also use a partial last group of shards.
         shards: The files, in order.
         vocab_size: V. A larger id in a shard indicates corruption.
-        row_targets: With sequence packing, the number of targets T per row; each row is one block. None for a
-            continuous token stream, which can be cut into blocks of any length.
+        row_targets: With sequence packing, the context length T that the rows were packed for; each row is one
+            sequence. None for a continuous token stream, which can be cut into sequences of any length.
     """
 
     def __init__(
@@ -142,17 +142,17 @@ class TokenSplit:
         self.num_tokens = self._starts[-1]
 
     def num_blocks(self, context_length: int) -> int:
-        """Count the full blocks of T targets (T + 1 tokens)."""
+        """Count the full sequences of `context_length` + 1 tokens."""
         stride = self.block_stride(context_length)
         return max(0, (self.num_tokens - context_length - 1) // stride + 1)
 
     def block_stride(self, context_length: int) -> int:
-        """Return the number of tokens between the starts of consecutive blocks.
+        """Return the number of tokens between the starts of consecutive sequences.
 
-        The stride is T in a token stream, where adjacent blocks share one token, and T + 1 with sequence packing.
+        The stride is T in a token stream, where adjacent sequences share one token, and T + 1 with sequence packing.
 
         Raises:
-            DataError: The packed rows have a different length.
+            DataError: The rows were packed for a different context length.
         """
         if self.row_targets is None:
             return context_length
@@ -291,7 +291,7 @@ def describe_cache(cache: TokenCache) -> str:
 
 
 def count_unknown_tokens(shards: Iterable[Mapping[str, Any]]) -> int:
-    """Sum the unknown-token counts in the manifest records of shards."""
+    """Count the unknown (`<unk>`) tokens of shards, given their manifest records."""
     return sum(shard.get("unknown", 0) for shard in shards)
 
 

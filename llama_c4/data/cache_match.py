@@ -1,6 +1,6 @@
 """Check that a token cache matches a config: corpus, tokenizer, vocabulary and token count.
 
-A block is one training sequence of T targets (predicted tokens).
+In the code, a `block` is one training sequence. The cache's manifest is described in `cache.py`.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
     """Check that the model's document mask uses the token that separates the documents in the cache.
 
     Raises:
-        DataError: The tokens differ, or the cache has no documents.
+        DataError: The tokens differ, or the cache has no document separator token.
     """
     token = get_document_token(model)
     if token is None or token == cache.eos_id:
@@ -102,10 +102,10 @@ def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> li
 
 
 def _compare_moved_files(cache: TokenCache, data: C4FilesConfig | FilesConfig) -> list[str]:
-    """Compare a cache's source files with `data.files` by name and size, if that is not the original location.
+    """Compare a cache's source files with `data.files` by name and size, if the cache was prepared from another path.
 
-    Files at the original location are not compared: they may have grown since preparation, and runs must still be able
-    to resume.
+    Files at the original path are not compared: they may have grown since preparation, and runs must still be able to
+    resume.
     """
     if _is_original_location(cache, "files", data.files):
         return []
@@ -116,7 +116,7 @@ def _compare_moved_files(cache: TokenCache, data: C4FilesConfig | FilesConfig) -
 
 
 def _read_original_location(cache: TokenCache, name: str) -> str | None:
-    """Read the `files` or `tokenizer` path that a cache was prepared from; None if it was not recorded."""
+    """Read the path that a cache was prepared from, where `name` is `files` or `tokenizer`; None if not recorded."""
     try:
         return json.loads((cache.path / SOURCE_PATHS_FILE).read_bytes())[name]
     except (OSError, ValueError, KeyError, TypeError):
@@ -124,7 +124,7 @@ def _read_original_location(cache: TokenCache, name: str) -> str | None:
 
 
 def _is_original_location(cache: TokenCache, name: str, location: str | None) -> bool:
-    """Check whether a cache was prepared from `location`. Returns True if that is unknown."""
+    """Check whether a cache was prepared from `location`. Returns True if either path is unknown."""
     original = _read_original_location(cache, name)
     return (
         original is None
@@ -181,7 +181,7 @@ def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
 
 
 def reject_differences(cache: TokenCache, differences: list[str], *, hint: str = "") -> None:
-    """Raise DataError if there are any differences. `hint` is shown before the standard hints."""
+    """Raise DataError if there are any differences. In the message, `hint` precedes the default advice."""
     if differences:
         raise DataError(
             f"data.cache_dir={cache.path}: the cache {OTHER_SETTINGS}:\n  "
@@ -202,7 +202,7 @@ def compare_settings(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -
 
 
 def compare_tokenizer(manifest: Mapping[str, Any], data: TextConfig, *, fetch: bool) -> list[str]:
-    """List the differences between the cached and configured tokenizers, comparing fingerprints rather than sizes.
+    """List the differences between the cached and configured tokenizers, comparing their fingerprints (SHA-256).
 
     Args:
         manifest: The cache's manifest.
@@ -240,7 +240,7 @@ def compare_files(
 
     Args:
         cache: The token cache.
-        list_files: Returns the current files of a split.
+        list_files: Returns the current files of a split, or None if the source has no local files.
         hashed: Also compare contents. A file is hashed only if it was modified after preparation and preparation read
             it to its end.
     """
@@ -309,11 +309,12 @@ def find_capacity_error(
     Args:
         cache: The token cache.
         data: The data config, which sets the loader, the shuffle groups and the source.
-        needed_blocks: Blocks that the entire run consumes.
-        context_length: T, targets per block.
-        num_workers: Number of simulated decentralized workers. If the message suggests a smaller budget, its block
-            count is a multiple of this number.
-        budget: The config key of the token budget, for the message. May be preceded by a `KEY=null` override.
+        needed_blocks: Number of sequences that the entire run consumes.
+        context_length: Tokens per sequence.
+        num_workers: Number of model replicas in simulated decentralized training. If the message suggests a smaller
+            budget, its number of sequences is a multiple of this number.
+        budget: The config key of the token budget, which the message suggests lowering. If another key must be unset
+            first, the string starts with that `KEY=null` override.
         budget_multiplier: Ratio of the run's actual budget to the configured budget. The suggested value is divided by
             it.
         command: Formats the `prepare` command for this config with the given overrides.
@@ -322,31 +323,31 @@ def find_capacity_error(
     """
     if data.fixed_tokens is not None:
         needed_blocks = data.fixed_tokens // context_length
-    blocks_per_pass = _count_blocks_per_pass(cache, data, context_length)
-    usable_blocks = count_usable_blocks(cache, data, context_length)
-    if needed_blocks <= usable_blocks:
+    sequences_per_pass = _count_blocks_per_pass(cache, data, context_length)
+    usable_sequences = count_usable_blocks(cache, data, context_length)
+    if needed_blocks <= usable_sequences:
         return None
     command = command or (lambda changes: " ".join(["llama-c4 prepare …", *(f"{k}={v}" for k, v in changes.items())]))
     required_tokens = count_required_tokens(data, total_blocks=needed_blocks, context_length=context_length)
     problem = (
         f"data.cache_dir={cache.path}: the run needs {needed_blocks} sequences of {context_length} targets, but the "
-        f"cache's {cache.train.num_tokens} training tokens provide {usable_blocks}"
+        f"cache's {cache.train.num_tokens} training tokens provide {usable_sequences}"
     )
     if data.passes > 1:
         problem += f" with data.passes={data.passes}"
-    suggested_blocks = usable_blocks - usable_blocks % num_workers
-    reduce_hint = f"set {budget}={math.floor(suggested_blocks * context_length / budget_multiplier)}"
+    suggested_sequences = usable_sequences - usable_sequences % num_workers
+    reduce_hint = f"set {budget}={math.floor(suggested_sequences * context_length / budget_multiplier)}"
     if data.fixed_tokens is not None:
-        reduce_hint = f"set data.fixed_tokens={suggested_blocks * context_length}"
-    alternative = f", or {reduce_hint}" if suggested_blocks else ""
-    if not usable_blocks and cache.train.num_blocks(context_length) >= needed_blocks:
+        reduce_hint = f"set data.fixed_tokens={suggested_sequences * context_length}"
+    alternative = f", or {reduce_hint}" if suggested_sequences else ""
+    if not usable_sequences and cache.train.num_blocks(context_length) >= needed_blocks:
         alternative = ", or choose loader=v1, which does not need a full shard group"
     if isinstance(data, MarkovConfig):
         overrides = {"data.train_tokens": required_tokens, "data.cache_dir": f"{cache.path}-{required_tokens}"}
         return f"{problem}. Prepare a larger cache: `{command(overrides)}`{alternative}"
     if cache.train.complete:
-        passes_hint = f"set data.passes={-(-needed_blocks // blocks_per_pass)} to repeat the corpus, or "
-        repeat_hint = passes_hint if blocks_per_pass and data.fixed_tokens is None else ""
+        passes_hint = f"set data.passes={-(-needed_blocks // sequences_per_pass)} to repeat the corpus, or "
+        repeat_hint = passes_hint if sequences_per_pass and data.fixed_tokens is None else ""
         return f"{problem}, and the corpus is exhausted. Data is not repeated by default: {repeat_hint}{reduce_hint}"
     is_sized_by_budget = isinstance(data, C4Config | HubConfig | TokenFilesConfig) and data.train_tokens is None
     prepare_command = command({} if is_sized_by_budget else {"data.train_tokens": required_tokens})
@@ -354,7 +355,7 @@ def find_capacity_error(
 
 
 def count_usable_blocks(cache: TokenCache, data: DataConfig, context_length: int) -> int:
-    """Count the blocks that a run can read, summed over all passes."""
+    """Count the sequences that a run can read, summed over all passes over the data (`data.passes`)."""
     return _count_blocks_per_pass(cache, data, context_length) * (data.passes if data.fixed_tokens is None else 1)
 
 

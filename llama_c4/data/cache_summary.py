@@ -32,10 +32,12 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
     else:
         train, validation = ([shard.path for shard in split.shards] for split in (cache.train, cache.validation))
         overlap = measure_overlap(train, validation, cache.eos_id)
-    for split, num_scanned in (cache.train, overlap.train), (cache.validation, overlap.validation):
+    for split, num_scanned_documents in (cache.train, overlap.train), (cache.validation, overlap.validation):
         files = provenance.get("dataset_files", {}).get(split.name) or cache.manifest["splits"][split.name]["files"]
         line = (
-            "one token stream" if cache.eos_id is None else format_count(split.num_documents or num_scanned, "document")
+            "one token stream"
+            if cache.eos_id is None
+            else format_count(split.num_documents or num_scanned_documents, "document")
         )
         line += f" from {_format_files([file['name'] for file in files])}" if files else ""
         lines.append(f"{split.name}: {line}" + ("" if split.complete else "; stopped at the requested token count"))
@@ -86,7 +88,7 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
 
 
 def list_split_warnings(cache: TokenCache) -> list[str]:
-    """Return a warning if a cache built by an older version trains on files named as validation or test data."""
+    """Return a warning if a cache built by an older llama_c4 version uses validation or test files for training."""
     splits = {file["name"]: infer_split(file["name"]) for file in cache.manifest["splits"]["train"]["files"]}
     held_out = [name for name, split in splits.items() if split in ("validation", "test")]
     if not held_out or len(set(splits.values())) == 1 or not is_legacy(cache.path):
@@ -100,24 +102,26 @@ def list_split_warnings(cache: TokenCache) -> list[str]:
 
 def _shares_files(cache: TokenCache, data: FilesConfig) -> bool:
     """Check whether the training and validation splits were drawn from the same files."""
-    train, validation = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
-    return data.validation_files is None and all(train[0][key] == validation[0][key] for key in ("name", "bytes"))
+    train_files, validation_files = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
+    return data.validation_files is None and all(
+        train_files[0][key] == validation_files[0][key] for key in ("name", "bytes")
+    )
 
 
 def _find_ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
     """Yield a warning for each holdout or separator setting that did not have its intended effect."""
-    train = cache.manifest["splits"]["train"]["files"]
+    train_files = cache.manifest["splits"]["train"]["files"]
     is_interleaved = _shares_files(cache, data) and data.holdout_fraction is None
     if not is_interleaved and data.holdout_every != _DEFAULT_HOLDOUT_EVERY:
         yield f"data.holdout_every={data.holdout_every} has no effect with validation files or data.holdout_fraction."
     num_documents = cache.train.num_documents + (cache.validation.num_documents if is_interleaved else 0)
-    is_unsplit = cache.train.complete and cache.validation.complete and num_documents <= len(train)
-    if data.separator is not None and (is_unsplit or all(has_row_suffix(file["name"]) for file in train)):
+    is_unsplit = cache.train.complete and cache.validation.complete and num_documents <= len(train_files)
+    if data.separator is not None and (is_unsplit or all(has_row_suffix(file["name"]) for file in train_files)):
         yield (
             f"data.separator='{data.separator}' did not split any training file. It must match a whole line of a "
             "plain text file. For one document per line, use 'data.separator=\\n'."
         )
-    if data.separator is None and not any(has_row_suffix(file["name"]) for file in train):
+    if data.separator is None and not any(has_row_suffix(file["name"]) for file in train_files):
         tokenizer = load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
         if _COMMON_SEPARATOR in tokenizer.decode(cache.train.read(0, min(cache.train.num_tokens, _SEARCHED_TOKENS))):
             yield (

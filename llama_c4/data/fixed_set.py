@@ -1,8 +1,8 @@
-"""Stream the fixed set: the first M blocks of a cache, which a run trains on repeatedly.
+"""Stream the fixed set: the first M sequences of a cache (`data.fixed_tokens`), which a run trains on repeatedly.
 
-A block is one sequence of T targets (predicted tokens). Pass k over the set covers stream positions [k·M, (k+1)·M).
-Full-batch training reads the set in file order in every pass, so each micro-batch always has the same blocks. If a
-batch is smaller than the set, pass k is shuffled with the seed SeedSequence([seed, 2, k]).
+In the code, a sequence is called a `block`. Pass k over the set covers stream positions [k·M, (k+1)·M). Full-batch
+training reads the set in file order in every pass, so each micro-batch always has the same sequences. If a batch is
+smaller than the set, pass k is shuffled with the seed SeedSequence([seed, 2, k]).
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class FixedSetStream:
         """Read the set into memory.
 
         Args:
-            cache: Its training split must have at least M blocks.
-            num_blocks: M.
-            context_length: T.
+            cache: The token cache. Its training split must have at least M sequences.
+            num_blocks: M, the number of sequences in the set.
+            context_length: Tokens per sequence.
             seed: Shuffle seed of the passes; None keeps file order.
             device: Device of the batches.
         """
@@ -66,12 +66,12 @@ class FixedSetStream:
         return np.random.default_rng(np.random.SeedSequence([self._seed, 2, pass_index])).permutation(self._num_blocks)
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return the blocks at positions [first, first + count), which may span several passes."""
+        """Return the sequences at positions [first, first + count), which may span several passes."""
         pass_indices, offsets = np.divmod(np.arange(first, first + count), self._num_blocks)
-        blocks = np.concatenate(
+        sequence_indices = np.concatenate(
             [self._cached_pass_order(int(k))[offsets[pass_indices == k]] for k in np.unique(pass_indices)]
         )
-        return self.blocks.gather(blocks, device=self._device)
+        return self.blocks.gather(sequence_indices, device=self._device)
 
     def digest(self, num_blocks: int) -> str:
         """Hash the content and order of the first pass. That pass determines all later passes."""
@@ -84,7 +84,7 @@ class FixedSetStream:
         """Do nothing: this stream has no open resources."""
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """Return the cursor and the scalars that determine the order."""
+        """Return the cursor (sequences consumed so far) and the settings that determine the order."""
         return {**self._identity, "cursor": cursor}
 
     def check_state(self, state: Mapping[str, Any]) -> None:

@@ -1,6 +1,6 @@
-"""Store a fixed set (a fixed training subset) in the file layout of shawnghu/nanogpt-fullbatch.
+"""Store a fixed set (a fixed training subset) in the file layout of github.com/shawnghu/nanogpt-fullbatch.
 
-The set is the first M blocks of a cache, one per row. A block is a sequence of T targets (predicted tokens).
+The set is the first M sequences (`blocks` in the code) of a token cache, one per row. T is the context length.
 
     train_tokens.npy             uint16 [M, T + 1]: inputs are row[:T], targets row[1:]
     attention_segment_ends.npy   int32 [M, segments]: ascending ends of each row's attention segments, padded with T;
@@ -8,8 +8,8 @@ The set is the first M blocks of a cache, one per row. A block is a sequence of 
     dataset_info.json            specification, source, checksums and the digest of the set
 
 Tokens attend only within their segment, and `segments` is the largest number of segments in any row. A *published* set
-is one that nanogpt-fullbatch wrote. The same cache and specification give identical files, even after the cache is
-extended. Does not import torch.
+is one that nanogpt-fullbatch wrote, rather than this module. The same cache and specification give identical files,
+even after the cache is extended. Does not import torch.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class FixedSetSpec:
     """The size and attention segments of a fixed set.
 
     Attributes:
-        num_rows: M. Row k is block k of the training split.
-        context_length: T.
+        num_rows: M. Row k is sequence k of the training split.
+        context_length: T, the number of input tokens per row.
         document_end: Id of the token that ends a segment; None does not split at document ends.
         segment_cap: Maximum segment length; None for no limit.
         document_begin: Id of the token that starts a segment, as an alternative to `document_end`.
@@ -56,7 +56,7 @@ class FixedSetSpec:
 
     @classmethod
     def from_model(cls, model: ModelConfig, *, fixed_tokens: int) -> FixedSetSpec:
-        """Build the specification of a run's fixed set, with the segments of the model's attention mask."""
+        """Build the specification of a set of `fixed_tokens` tokens, segmented like the attention mask."""
         return cls(
             num_rows=fixed_tokens // model.context_length,
             context_length=model.context_length,
@@ -82,15 +82,15 @@ class FixedSet:
     info: dict[str, Any]
 
     def blocks(self, context_length: int) -> np.ndarray:
-        """Cut the rows into blocks of a shorter context length, uint16 [B, context_length + 1].
+        """Cut the rows into sequences of a shorter context length, uint16 [B, context_length + 1].
 
         Raises:
             DataError: The context length does not divide T.
         """
-        row_targets = self.tokens.shape[1] - 1
-        if row_targets % context_length:
-            raise DataError(f"rows of {row_targets} targets cannot be cut into sequences of {context_length}")
-        if row_targets == context_length:
+        stored_length = self.tokens.shape[1] - 1
+        if stored_length % context_length:
+            raise DataError(f"rows of {stored_length} targets cannot be cut into sequences of {context_length}")
+        if stored_length == context_length:
             return self.tokens
         return sliding_window_view(self.tokens, context_length + 1, axis=1)[:, ::context_length].reshape(
             -1, context_length + 1
@@ -132,7 +132,7 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     Returns:
         The digest of the set.
     Raises:
-        DataError: The folder exists, or the cache has too few blocks.
+        DataError: The folder exists, or the cache has too few sequences.
         TrainingError: The folder cannot be written.
     """
     _check_capacity(cache, spec)
@@ -161,7 +161,7 @@ def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
 
     Args:
         folder: Contains the three files.
-        verify: Check the arrays against their SHA-256 digests or, for a published set, the tokens against `checksum`.
+        verify: Check the arrays against their SHA-256 digests or, for a published set, the tokens against its checksum.
     Raises:
         DataError: A file is missing, corrupt, or does not follow the layout.
     """
@@ -304,10 +304,11 @@ def find_segment_ends(
 ) -> list[np.ndarray]:
     """Find the exclusive, ascending ends of each row's attention segments. The last end is always T.
 
-    As in the attention mask, a segment ends after `document_end`, before `document_begin`, or after `cap` positions.
-
     Args:
         tokens: Inputs, [M, T].
+        document_end: A segment ends after this token id; None to disable.
+        cap: Maximum segment length; None for no limit.
+        document_begin: A segment starts at this token id; None to disable.
     """
     position = np.arange(tokens.shape[1])
     starts = np.zeros(tokens.shape, dtype=np.int64)

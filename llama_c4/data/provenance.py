@@ -1,8 +1,9 @@
-"""Read `provenance.json`, which records how a cache was prepared.
+"""Read `provenance.json`, which records how a token cache was prepared.
 
-The file is separate from the manifest, so that its content does not affect the cache identity. All keys are optional:
+The file is separate from the manifest, so that its content does not affect the manifest's hash, which identifies the
+cache. All keys are optional:
 
-    legacy          true if the cache extends a cache from an older version, which wrote no such file; see `is_legacy`
+    legacy          true if the cache was started by an older llama_c4 version without this file; see `is_legacy`
     skipped_files   file name → reason
     dataset_files   `data=hub`: split → `name` of each file; for a local folder also `bytes` and `sha256`
     overlap         the fields of `split_overlap.Overlap`
@@ -38,9 +39,9 @@ def read_provenance(cache_dir: Path) -> dict[str, Any]:
 
 
 def is_legacy(cache_dir: Path) -> bool:
-    """Check whether a cache was first prepared by an older version.
+    """Check whether a cache was first prepared by an older llama_c4 version.
 
-    Older versions did not assign files to splits by name, and matched `data.separator` only against whole lines. Such a
-    cache is verified and extended under those old rules, so that its runs can resume.
+    Older llama_c4 versions did not assign files to splits by name, and matched `data.separator` only against whole
+    lines. Such a cache is verified and extended under those old rules, so that its runs can resume.
     """
     return bool(read_provenance(cache_dir).get("legacy"))

@@ -39,7 +39,13 @@ class Overlap:
 
 
 def measure_overlap(train: Iterable[Path], validation: Iterable[Path], separator: int | None) -> Overlap:
-    """Compare the shards of two splits in one pass; memory grows only with the number of validation documents."""
+    """Compare the shards of two splits in one pass; memory grows only with the number of validation documents.
+
+    Args:
+        train: The token files of the training split.
+        validation: The token files of the validation split.
+        separator: Id of the token between documents; None treats each split as one document.
+    """
     unmatched_documents = Counter(_hash_documents(validation, separator))
     num_validation, num_tokens = (
         unmatched_documents.total(),

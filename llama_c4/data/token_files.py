@@ -3,11 +3,11 @@
 train.bin, val.bin (nanoGPT)
     little-endian uint16 tokens without a header
 NAME_train_000001.bin …, NAME_val_000000.bin (llm.c)
-    256 little-endian int32, of which the first three are 20240520, the version 1 and the number of tokens; then the
-    tokens, little-endian uint16. Every document starts with a begin token, and a document can continue in the next
-    file.
-train_tokens.npy
-    rows of T + 1 tokens, to which sequence packing was already applied; see `fixed_set_files`
+    a header of 256 little-endian int32, of which the first three are the magic number 20240520, the version 1 and the
+    number of tokens; then the tokens, little-endian uint16. Every document starts with a begin (BOS) token, and a
+    document can continue in the next file.
+train_tokens.npy (nanogpt-fullbatch)
+    rows of T + 1 tokens for context length T, to which sequence packing was already applied; see `fixed_set_files`
 """
 
 from __future__ import annotations
@@ -105,7 +105,8 @@ class TokenFiles:
         packing: Number of tokens that sequence packing has read (key "read") and kept (key "kept") so far.
 
     Args:
-        vocab_size: V; all token ids must be smaller.
+        data: The data config.
+        vocab_size: The model's vocabulary size; all token ids must be smaller.
         context_length: T. With sequence packing, each row has T + 1 tokens.
     Raises:
         DataError: A split has no files.

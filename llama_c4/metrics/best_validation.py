@@ -1,4 +1,4 @@
-"""Track the best loss on the validation subset."""
+"""Track the best loss of the periodic evaluations, which use a subset of the validation split."""
 
 from __future__ import annotations
 

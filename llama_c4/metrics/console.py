@@ -1,6 +1,6 @@
 """Show training progress: a bar on a terminal, plain lines otherwise. Output errors never stop a run.
 
-Progress is counted in updates (optimizer steps) and targets (predicted tokens).
+Progress is counted in updates (optimizer steps) and tokens. Names in the code call a count of tokens `targets`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def build_display(
         mode: `auto` draws a bar on a terminal and prints plain lines otherwise; `off` shows nothing.
         stream: Standard output; None if the process has none.
         plan: The training plan, for totals and the time estimate.
-        final_targets: Targets in the final evaluation; 0 if there is none.
+        final_targets: Number of tokens in the final evaluation; 0 if there is none.
     """
     if mode == "off" or stream is None or not logger.isEnabledFor(logging.WARNING):
         return None
@@ -132,7 +132,7 @@ class WarningSink:
             self._stream.write(f"{text}\n")
             self._stream.flush()
 
-    def advance(self, update: int, targets: int) -> None:
+    def advance(self, update: int, num_tokens: int) -> None:
         """Ignore the progress."""
 
     def phase(self, name: str) -> None:
@@ -146,6 +146,9 @@ class PlainSink:
     """A display that prints one line per record or message.
 
     Args:
+        stream: Destination of the lines.
+        plan: The training plan, for totals and the time estimate.
+        final_targets: Number of tokens in the final evaluation; 0 if there is none.
         timestamp: Returns the prefix of each line; None adds no prefix.
     """
 
@@ -173,7 +176,7 @@ class PlainSink:
         self._stream.write("".join(f"{prefix}{line}\n" for line in text.splitlines()))
         self._stream.flush()
 
-    def advance(self, update: int, targets: int) -> None:
+    def advance(self, update: int, num_tokens: int) -> None:
         """Ignore the progress: lines are printed only for records."""
 
     def phase(self, name: str) -> None:
@@ -216,8 +219,8 @@ class BarSink:
     def message(self, text: str) -> None:
         self._console.print(Text(text))
 
-    def advance(self, update: int, targets: int) -> None:
-        self._targets = targets
+    def advance(self, update: int, num_tokens: int) -> None:
+        self._targets = num_tokens
 
     def phase(self, name: str) -> None:
         self._phase = name
@@ -255,8 +258,12 @@ def render_bar(
     """Render the progress bar in at most `width` cells, dropping the least important fields first.
 
     Args:
+        width: Width of the terminal.
+        targets: Tokens trained on so far.
+        plan: The training plan, for the total.
         train: The latest training record.
         validation: The latest validation record.
+        phase: The current phase, shown as a label unless it is training.
         seconds_left: Estimated remaining time; None is shown as a dash.
         supports_unicode: Whether the terminal supports box-drawing characters.
     """

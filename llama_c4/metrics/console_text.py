@@ -1,6 +1,6 @@
 """Format metric records as console lines, and estimate the remaining time.
 
-An update is an optimizer step, and a target is a predicted token.
+An update is an optimizer step, and `targets` is a count of (predicted) tokens.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class RemainingTimeEstimator:
 
     The training time is extrapolated from the wall-clock throughput since the first record; that throughput includes
     evaluation and checkpointing. The time of the final evaluation is extrapolated from the latest validation's time per
-    target.
+    token.
 
     Args:
-        total_targets: The number of targets to train on.
-        final_targets: Targets in the final evaluation; 0 if there is none.
+        total_targets: Number of tokens to train on.
+        final_targets: Number of tokens in the final evaluation; 0 if there is none.
         clock: A monotonic clock, in seconds.
     """
 
@@ -49,22 +49,22 @@ class RemainingTimeEstimator:
             self._add_training(record)
 
     def _add_training(self, record: Record) -> None:
-        targets, elapsed = record["targets"], record["elapsed_seconds"]
+        num_tokens, elapsed = record["targets"], record["elapsed_seconds"]
         if self._first_sample is None:
-            self._first_sample = targets, elapsed
+            self._first_sample = num_tokens, elapsed
             self._rate = record["targets_per_second"]
         elif elapsed > self._first_sample[1]:
-            self._rate = (targets - self._first_sample[0]) / (elapsed - self._first_sample[1])
+            self._rate = (num_tokens - self._first_sample[0]) / (elapsed - self._first_sample[1])
 
     def begin_final(self) -> bool:
-        """Start timing the final evaluation. Returns False if another run in this process has already started it."""
+        """Start timing the final evaluation. Returns False if a run that shares this display already started it."""
         is_first, self._is_final = not self._is_final, True
         if is_first and self._final_seconds is not None:
             self._end = self._clock() + self._final_seconds
         return is_first
 
     def seconds_left(self, targets: int) -> float | None:
-        """Estimate the seconds from `targets` to the end of the run; None before the first measurement."""
+        """Estimate the seconds left after training on `targets` tokens; None before the first measurement."""
         if self._end is not None:
             return max(0.0, self._end - self._clock())
         return (self._total_targets - targets) / self._rate + (self._final_seconds or 0.0) if self._rate else None
@@ -103,16 +103,16 @@ def _format_train(record: Record, plan: TrainingPlan, seconds_left: float | None
 
 
 def _format_validation(record: Mapping[str, Any]) -> str:
-    bits = record["bits_per_byte"]
+    bits_per_byte = record["bits_per_byte"]
     label = {"full": "full validation", "sample": "training sample"}.get(record["scope"], "validation")
     parts = [f"loss {format_number(record['loss'], '.4f')}", f"perplexity {format_number(record['perplexity'], '.4g')}"]
-    parts += [] if bits is None else [f"{bits:.4f} bits per byte"]
+    parts += [] if bits_per_byte is None else [f"{bits_per_byte:.4f} bits per byte"]
     parts += [f"{format_compact(record['num_targets'])} targets in {format_duration(record['seconds'])}"]
     return f"{label} after update {record['update']}, epoch {record['epoch']}: {', '.join(parts)}"
 
 
 def _format_consensus(record: Mapping[str, Any]) -> str:
-    """Format the workers' consensus distance (distance from their mean), and name the tensor where it is largest."""
+    """Format the consensus distance (of the model replicas from their mean), and name its largest tensor."""
     prefix = "consensus_distance/"
     largest_key = max((key for key in record if key.startswith(prefix)), key=lambda key: record[key])
     return (
@@ -134,7 +134,7 @@ def _format_agreement(record: Mapping[str, Any]) -> str:
 
 
 def _format_dynamics_time(record: Mapping[str, Any]) -> str:
-    """Format the time spent on each dynamics measurement, longest first."""
+    """Format the time spent on each training-dynamics measurement, longest first."""
     prefix = "seconds/"
     seconds = {key.removeprefix(prefix): value for key, value in record.items() if key.startswith(prefix)}
     parts = [f"{name} {seconds[name]:.1f} s" for name in sorted(seconds, key=lambda name: -seconds[name])]

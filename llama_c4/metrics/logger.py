@@ -1,7 +1,7 @@
 """Aggregate updates (optimizer steps) into metric records and dispatch them to the sinks and displays.
 
-The journal is the run's `metrics.jsonl`. A target is a predicted token. An attempt is one execution of a run; each
-resume starts a new attempt.
+The journal is the run's `metrics.jsonl`, and `targets` is a count of (predicted) tokens. An attempt is one execution of
+a run; each resume starts a new attempt.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ class RunLogger:
 
     Args:
         journal: The run's `metrics.jsonl`.
+        sinks: W&B and TensorBoard, if enabled.
         displays: Receive records, messages, phase changes and the progress after each update.
         log_every: Updates per training record.
+        num_updates: Total number of updates in the run.
         clock: Started with the process, so that startup counts as elapsed time.
         memory: Tracks the peak memory of training.
         synchronize: Waits for the device. Called at phase boundaries, so that queued work is timed in the right phase.
@@ -86,7 +88,7 @@ class RunLogger:
 
         Args:
             update: The update count at which training resumes, for the displays.
-            targets: The target count at which training resumes, for the displays.
+            targets: The token count at which training resumes, for the displays.
         Raises:
             CheckpointError: The journal has fewer records than the checkpoint expects.
         """
@@ -120,30 +122,32 @@ class RunLogger:
         self.message(f"warning: worker {worker} diverged and is frozen; the other workers continue: {reason}")
 
     def _build_train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
-        window = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
-        training, elapsed = self._clock.training_seconds, self._clock.elapsed_seconds
+        window_totals = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
+        training_seconds, elapsed_seconds = self._clock.training_seconds, self._clock.elapsed_seconds
         record = {
             "kind": "train",
             "update": progress.update,
             "epoch": update.epoch,
             "targets": update.end_targets,
-            "loss": window.loss,
+            "loss": window_totals.loss,
             "lr": lr,
-            "grad_norm": window.grad_norm,
-            "clipped_updates": window.clipped,
+            "grad_norm": window_totals.grad_norm,
+            "clipped_updates": window_totals.clipped,
             "window_updates": self._window.updates,
-            "targets_per_second": _compute_throughput(self._window.targets, training - self._last_training_seconds),
-            "elapsed_targets_per_second": _compute_throughput(
-                self._window.targets, elapsed - self._last_elapsed_seconds
+            "targets_per_second": _compute_throughput(
+                self._window.targets, training_seconds - self._last_training_seconds
             ),
-            "training_seconds": training,
-            "elapsed_seconds": elapsed,
+            "elapsed_targets_per_second": _compute_throughput(
+                self._window.targets, elapsed_seconds - self._last_elapsed_seconds
+            ),
+            "training_seconds": training_seconds,
+            "elapsed_seconds": elapsed_seconds,
             "peak_memory_bytes": self._memory.peak_bytes,
             **outcome.details(),
-            **build_worker_fields("loss", enumerate(window.worker_losses)),
-            **build_worker_fields("grad_norm", enumerate(window.worker_grad_norms)),
+            **build_worker_fields("loss", enumerate(window_totals.worker_losses)),
+            **build_worker_fields("grad_norm", enumerate(window_totals.worker_grad_norms)),
         }
-        self._last_training_seconds, self._last_elapsed_seconds = training, elapsed
+        self._last_training_seconds, self._last_elapsed_seconds = training_seconds, elapsed_seconds
         return record
 
     def log_record(self, record: Record) -> None:
@@ -172,7 +176,7 @@ class RunLogger:
         """Exclude the enclosed code from training time and peak memory. A nested phase changes only the display.
 
         Args:
-            name: startup, evaluation, saving or `FINAL`.
+            name: startup, evaluation, saving or `sinks.FINAL_EVALUATION_PHASE`.
         """
         if not self._phases:
             self._synchronize()
@@ -226,5 +230,5 @@ class RunLogger:
         self._best.load_state_dict(state["best"])
 
 
-def _compute_throughput(targets: int, seconds: float) -> float | None:
-    return targets / seconds if seconds > 0 else None
+def _compute_throughput(num_tokens: int, seconds: float) -> float | None:
+    return num_tokens / seconds if seconds > 0 else None

@@ -1,6 +1,6 @@
-"""Share one console display among the runs of a packed sweep, which train together in one process.
+"""Share one console display among several runs of a sweep that train together in one process (a pack).
 
-Each of these runs is called a lane. The lanes' records are merged, and their messages are labelled.
+Each of these runs is called a lane. The lanes' metric records are merged, and their messages are labelled.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from llama_c4.metrics.sinks import Display
 class PackDisplay:
     """Gives each lane a display and shows their merged records.
 
-    A record is shown once all open lanes have written it. The merged record has the mean of the lanes' finite losses,
+    A record is shown once all active lanes have written it. The merged record has the mean of the lanes' finite losses,
     the perplexity of that mean, and the largest gradient norm. Other fields come from the first lane.
     """
 
@@ -40,10 +40,10 @@ class PackDisplay:
         """Show a lane's message, prefixed with its label."""
         self._display.message(f"[{label}] {text}")
 
-    def advance(self, label: str, update: int, targets: int) -> None:
+    def advance(self, label: str, update: int, num_tokens: int) -> None:
         """Forward the progress of the first open lane only, because all lanes advance together."""
         if self._is_first(label):
-            self._display.advance(update, targets)
+            self._display.advance(update, num_tokens)
 
     def phase(self, label: str, name: str) -> None:
         """Forward the phase of the first open lane."""
@@ -92,8 +92,8 @@ class LaneDisplay:
     def message(self, text: str) -> None:
         self._pack.message(self._label, text)
 
-    def advance(self, update: int, targets: int) -> None:
-        self._pack.advance(self._label, update, targets)
+    def advance(self, update: int, num_tokens: int) -> None:
+        self._pack.advance(self._label, update, num_tokens)
 
     def phase(self, name: str) -> None:
         self._pack.phase(self._label, name)

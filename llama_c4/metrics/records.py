@@ -59,7 +59,7 @@ def perplexity(loss: float) -> float:
 
 
 def build_worker_fields(name: str, values: Iterable[tuple[int, float]]) -> dict[str, float]:
-    """Build one field per simulated decentralized worker: `worker_003_loss` is the loss of worker 3."""
+    """Build one field per worker (model replica): `worker_003_loss` is the loss of worker 3."""
     return {f"worker_{worker:03d}_{name}": value for worker, value in values}
 
 

@@ -12,7 +12,7 @@ LAYER_GRADIENT_NORMS = "norm/grad/"
 
 
 def select_scalars(record: Record) -> dict[str, float]:
-    """Return the numbers of a record, named KIND/FIELD."""
+    """Return the numeric fields of a record, under names such as `train/loss` (the record's kind, then the field)."""
     return {
         f"{record['kind']}/{key}": value
         for key, value in record.items()
@@ -23,7 +23,7 @@ def select_scalars(record: Record) -> dict[str, float]:
 
 
 def read_history(run_dir: Path) -> list[Record]:
-    """Read a run's records, including dynamics measurements, in the order in which they were logged.
+    """Read a run's records, including training-dynamics measurements, in the order in which they were logged.
 
     Raises:
         CheckpointError: metrics.jsonl is missing, or a line is corrupt.

@@ -1,6 +1,6 @@
 """Define the sink and display interfaces, and write `metrics.jsonl`, the source of truth for all other sinks.
 
-Progress is counted in updates (optimizer steps) and targets (predicted tokens).
+A record is a flat dict of metrics. Progress is counted in updates (optimizer steps) and tokens.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class Display(Sink, Protocol):
     def message(self, text: str) -> None:
         """Show a line of text."""
 
-    def advance(self, update: int, targets: int) -> None:
-        """Report the updates and targets completed so far. Called after every update, so it must be cheap."""
+    def advance(self, update: int, num_tokens: int) -> None:
+        """Report the updates and tokens completed so far. Called after every update, so it must be cheap."""
 
     def phase(self, name: str) -> None:
         """Report that the run has entered `TRAINING_PHASE` or another phase."""
@@ -154,7 +154,7 @@ class StatusDisplay:
     """A display that reports the run's state and progress to `status.json`.
 
     Args:
-        write_status: Called with the state, updates and targets after every update. It must throttle its own writes.
+        write_status: Called with the state, updates and tokens after every update. It must throttle its own writes.
     """
 
     def __init__(self, write_status: Callable[[LiveState, int, int], None]) -> None:
@@ -168,8 +168,8 @@ class StatusDisplay:
     def message(self, text: str) -> None:
         """Ignore the message."""
 
-    def advance(self, update: int, targets: int) -> None:
-        self._position = (update, targets)
+    def advance(self, update: int, num_tokens: int) -> None:
+        self._position = (update, num_tokens)
         self._write_status(self._state, *self._position)
 
     def phase(self, name: str) -> None:

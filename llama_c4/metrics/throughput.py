@@ -9,7 +9,7 @@ from typing import Any
 
 
 class TrainingClock:
-    """Measures elapsed time, and training time, which excludes pauses. Both keep accumulating after a resume."""
+    """Measures wall-clock time, and training time, which excludes pauses. Both carry over when a run resumes."""
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
@@ -53,11 +53,11 @@ class TrainingClock:
         return self._previous_seconds + now - self._started - self._paused_seconds - current_pause_seconds
 
     def state_dict(self) -> dict[str, Any]:
-        """Return both times, for a checkpoint."""
+        """Return the elapsed and training times, for a checkpoint."""
         return {"elapsed_seconds": self.elapsed_seconds, "training_seconds": self.training_seconds}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore both times, adding the time that this process has already spent."""
+        """Restore the output of `state_dict`, adding the time that this process has already spent."""
         self._previous_seconds = state["elapsed_seconds"]
         self._paused_seconds += state["elapsed_seconds"] - state["training_seconds"]
 

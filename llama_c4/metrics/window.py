@@ -1,7 +1,8 @@
-"""Accumulate the measurements of each update (optimizer step) over a logging window.
+"""Accumulate the measurements of each update (optimizer step) over a logging window: the updates between two log
+records.
 
 The sums stay on the device until a record is due. In simulated decentralized training, each measurement has one value
-for each of the N workers.
+for each of the N workers (model replicas).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class StepOutcome:
     """The measurements of one update. Tensors stay on the device."""
 
     loss: Tensor
-    """Mean loss per target (predicted token), before the optimizer step; float64 [] or [N]."""
+    """Mean loss per token, before the optimizer step; float64 [] or [N]."""
     grad_norm: Tensor
     """Norm of the whole update's mean gradient before clipping; float64 [] or [N]."""
     clipped: Tensor
@@ -40,7 +41,7 @@ class Totals:
     """The statistics of a window, copied to the host.
 
     Attributes:
-        loss: Mean over the window's targets. With workers, the mean of their finite losses.
+        loss: Mean over the window's tokens. With workers, the mean of their finite losses.
         grad_norm: Gradient norm of the last update. With workers, the largest finite norm.
         clipped: Number of clipped updates, summed over workers.
         worker_losses: One loss per worker, NaN for a frozen worker; empty for a single model.
@@ -55,11 +56,11 @@ class Totals:
 
 
 class Window:
-    """Accumulates the target-weighted loss and the number of clipped updates since the last record.
+    """Accumulates the token-weighted loss and the number of clipped updates since the last record.
 
     Attributes:
         updates: Updates in the window.
-        targets: Number of targets in these updates.
+        targets: Number of tokens in these updates.
     """
 
     def __init__(self) -> None:
@@ -69,7 +70,7 @@ class Window:
         self._clipped = torch.zeros((), dtype=torch.int64)
 
     def add(self, outcome: StepOutcome, *, targets: int) -> None:
-        """Add an update, without host synchronization."""
+        """Add an update of `targets` tokens, without host synchronization."""
         loss, clipped = outcome.loss.detach().double() * targets, outcome.clipped.sum()
         # The first update replaces the initial zeros, because copying them to the device would synchronize.
         self._loss_sum = self._loss_sum.to(loss.device) + loss if self.updates else loss
@@ -78,10 +79,10 @@ class Window:
         self.targets += targets
 
     def fetch(self, outcome: StepOutcome) -> Totals:
-        """Copy the sums to the host in a single transfer.
+        """Copy the sums, and the gradient norm of the latest update (`outcome`), to the host in a single transfer.
 
         Raises:
-            DivergedError: An update in the window was not finite.
+            DivergedError: An update in the window had a non-finite loss or gradient.
         """
         outcome.check()
         norms = outcome.grad_norm.detach().double()

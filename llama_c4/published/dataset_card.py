@@ -17,7 +17,7 @@ LOSS_DESCRIPTIONS = {
     "validation": "validation, subset",
     "final_validation": "validation, full split",
 }
-"""Record kind → row label in the card."""
+"""The `kind` of a record in metrics.jsonl → its row label in the card."""
 FILE_DESCRIPTIONS = {
     "dataset": "the fixed training set: token rows (inputs `row[:T]`, targets `row[1:]`) and attention segment ends",
     "RUN/config.json": "all settings; config.yaml has the same settings, for rerunning",
@@ -42,7 +42,7 @@ ANALYSIS_DESCRIPTIONS = {
     "gns/b_simple": "gradient noise scale, in targets (gns/trace: trace of the per-target gradient covariance)",
     "curv/probe_grad": "g'Hg / |g|² along the gradient g",
 }
-"""Analysis key → description."""
+"""Key in the results of a checkpoint analysis → description."""
 TAGS = ["language-modeling", "training-dynamics", "llama-c4"]
 ROUNDING_ERRORS = {"bfloat16": "2^-8", "float32": "2^-24"}
 """Storage dtype → largest relative rounding error of a stored value."""

@@ -1,7 +1,8 @@
 """Copy a run into our layout for publishing runs as datasets, which follows shawnghu/nanogpt-fullbatch.
 
     config.json, config.yaml, metrics.jsonl, result.json, tokenizer.json, tokenizer_info.json
-    dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz, dynamics/probe_set_DIGEST.safetensors
+    dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz
+    dynamics/probe_set_DIGEST.safetensors    a fixed sample of sequences on which training dynamics are measured
     micro_batches/step_000122.npz            loss and token count of every micro-batch
     gradients/step_000122.safetensors        gradient at the weights before the step
     updates/step_000122.safetensors          weights after the step minus weights before it
@@ -82,7 +83,7 @@ def _copy_checkpoints(run_dir: Path, folder: Path) -> None:
         except (FileNotFoundError, CheckpointError):
             if file.exists():
                 raise
-            # The run is still training and has replaced this recovery checkpoint.
+            # The run is still training and has replaced this checkpoint with a newer one.
 
 
 def _copy_checkpoint(stored: StoredWeights, source: BinaryIO, folder: Path) -> None:

@@ -58,7 +58,7 @@ def is_published(folder: Path) -> bool:
 
 
 def is_foreign(folder: Path) -> bool:
-    """Check whether a published run was written by another program."""
+    """Check whether a published run was written by a program other than llama_c4."""
     return not (folder / CONFIG_FILE).is_file()
 
 
@@ -85,13 +85,13 @@ def link_run(published: Path, folder: Path) -> None:
 
     Args:
         published: Absolute path of the published run.
-
+        folder: The run folder to create or update.
     Raises:
         OSError: A link or file cannot be written.
     """
     links = _list_step_links(published, UPDATES_FOLDER) if is_foreign(published) else _list_links(published)
-    tokenizer = [Path(name) for name in (TOKENIZER_FILE, TOKENIZER_INFO_FILE) if (published / name).is_file()]
-    for link, file in (*links, *((name, published / name) for name in tokenizer)):
+    tokenizer_files = [Path(name) for name in (TOKENIZER_FILE, TOKENIZER_INFO_FILE) if (published / name).is_file()]
+    for link, file in (*links, *((name, published / name) for name in tokenizer_files)):
         (folder / link).parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):
             (folder / link).symlink_to(file)

@@ -1,7 +1,8 @@
-"""Stream the blocks of a cache in a seeded order.
+"""Stream the sequences of a token cache in a seeded order.
 
-A block is one sequence of T targets (predicted tokens). A span is a range of consecutive blocks that are shuffled
-together. The stream reads one span at a time as uint16, and converts blocks to int64 only when it assembles a batch.
+In the code, a sequence is called a `block`; it has T + 1 tokens for context length T. A span is a range of consecutive
+sequences that are shuffled together. The stream reads one span at a time as uint16, and converts sequences to int64
+only when it assembles a batch.
 """
 
 from __future__ import annotations
@@ -57,20 +58,20 @@ class ShuffledStream:
     """A `BlockStream` with random access by position, optimized for sequential reads.
 
     One span is active at a time, and with `prefetch` a background thread reads the next span. At most two buffers
-    exist, and they are reused alternately. Each read covers exactly the span's tokens, including the last block's final
-    target.
+    exist, and they are reused alternately. Each read covers exactly the tokens of the span's sequences.
 
     Attributes:
-        capacity: Number of blocks in the stream.
+        capacity: Number of sequences in the stream.
 
     Args:
         cache: The cache whose training split is read.
-        order: Maps stream positions to blocks.
-        context_length: T, targets per block.
+        order: Maps stream positions to sequences.
+        context_length: T, tokens per sequence.
         device: Device of the batches.
         prefetch: Read ahead in a background thread.
-        num_positions: Number of positions that will be read. Later spans are not prefetched.
-        identity: Scalars that determine the order: the loader's `version`, `cache_identity` and other settings.
+        num_positions: Number of sequences that the run will read. Spans beyond them are not prefetched.
+        identity: The settings that determine the order, such as the loader's `version` and `cache_identity`. They are
+            saved in checkpoints and compared on resume.
     """
 
     def __init__(
@@ -101,7 +102,7 @@ class ShuffledStream:
         self._last_prefetched_span = order.find_span(self._num_positions - 1) if self._prefetch else -1
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return the blocks at positions [first, first + count), in order.
+        """Return the sequences at positions [first, first + count), in order.
 
         Raises:
             ValueError: The positions are out of range, or the stream is closed.
@@ -119,7 +120,7 @@ class ShuffledStream:
             raise
 
     def digest(self, num_blocks: int) -> str:
-        """Compute the digest of the first `num_blocks` blocks."""
+        """Hash the content and order of the first `num_blocks` sequences."""
         return compute_stream_digest(
             self._split,
             self._iter_block_indices(num_blocks),
@@ -142,14 +143,14 @@ class ShuffledStream:
         self._free_buffers.clear()
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """Return the cursor (blocks consumed so far) and the scalars that determine the order."""
+        """Return the cursor (sequences consumed so far) and the scalars that determine the order."""
         return {**self._identity, "cursor": cursor}
 
     def check_state(self, state: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a setting differs from the saved state. The message shows both values.
 
-        If the cache was extended since the checkpoint, a multi-pass stream is shortened to the saved number of blocks
-        per pass.
+        If the cache was extended since the checkpoint, a multi-pass stream is shortened to the saved number of
+        sequences per pass.
         """
         saved_version, version = state.get("version"), self._identity["version"]
         if not self._is_compatible("version", saved_version, version):

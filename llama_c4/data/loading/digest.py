@@ -1,4 +1,4 @@
-"""A short hash of a run's training data. Runs with equal digests read the same blocks (sequences) in the same order."""
+"""A short hash of a run's training data. Runs with equal digests read the same sequences in the same order."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from llama_c4.data.cache import TokenSplit
 def compute_stream_digest(
     split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: int, context_length: int
 ) -> str:
-    """Hash the ordered block indices and the checksums of their shards into 16 hex digits of SHA-256.
+    """Hash the ordered sequence indices and the checksums of their shards into 16 hex digits of SHA-256.
 
-    Shards after the last block are not hashed, so appending shards to the cache does not change the digest.
+    Shards after the last sequence are not hashed, so appending shards to the cache does not change the digest.
 
     Args:
         split: The training split.
-        blocks: Block indices in reading order, in chunks of any length. For a fixed set, only the first pass.
-        num_blocks: Number of blocks that the run reads.
-        context_length: T, targets per block.
+        blocks: Sequence indices in reading order, in chunks of any length. With `data.fixed_tokens`, only one pass.
+        num_blocks: Number of sequences that the run reads.
+        context_length: T, tokens per sequence.
     """
-    digest, last_block = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
+    digest, last_sequence = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
     for chunk in blocks:
         digest.update(chunk.astype("<i8").tobytes())
-        last_block = max(last_block, int(chunk.max()))
-    start = 0
+        last_sequence = max(last_sequence, int(chunk.max()))
+    shard_start = 0
     for shard in split.shards:
-        if start >= (last_block + 1) * split.block_stride(context_length):
+        if shard_start >= (last_sequence + 1) * split.block_stride(context_length):
             break
         digest.update(shard.sha256.encode())
-        start += shard.num_tokens
+        shard_start += shard.num_tokens
     return digest.hexdigest()[:16]

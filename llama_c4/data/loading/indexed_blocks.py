@@ -1,6 +1,6 @@
-"""Read a split's blocks (sequences of `context_length` targets) by index, without shuffling.
+"""Read a split's sequences (`blocks` in the code) by index, without shuffling. T is the context length.
 
-Validation reads its data this way. Unlike in training, a partial final block is padded and included.
+Validation reads its data this way. Unlike in training, a partial final sequence is padded and included.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from llama_c4.data.batch import Batch, BatchBuffer
 from llama_c4.data.cache import TokenSplit
 
 _READ_TOKENS = 1 << 24
-"""Maximum number of tokens in one read of consecutive blocks."""
+"""Maximum number of tokens in one read of consecutive sequences."""
 
 
 def count_blocks_with_remainder(split: TokenSplit, context_length: int) -> int:
-    """Count the blocks of a split, including a partial final block. With sequence packing, all blocks are full."""
+    """Count the sequences of a split, including a partial final sequence. Sequence packing never leaves one."""
     num_full = split.num_blocks(context_length)
     return num_full + (num_full * split.block_stride(context_length) < split.num_tokens - 1)
 
@@ -32,15 +32,15 @@ def select_evenly_spaced_blocks(num_blocks: int, *, max_blocks: int) -> np.ndarr
 def read_blocks(
     split: TokenSplit, indices: Sequence[int] | np.ndarray, *, context_length: int, device: torch.device
 ) -> Batch:
-    """Read blocks of a split, merging the reads of consecutive blocks.
+    """Read sequences of a split, merging the reads of consecutive sequences.
 
-    Block i is tokens [iS, iS + T], where S is the block stride. The inputs are the first T tokens, and the targets are
-    shifted by one. A partial final block is padded with input 0 and target -100.
+    Sequence i is tokens [iS, iS + T], where the stride S is T, or T + 1 with sequence packing. The inputs are the first
+    T tokens, and the targets are shifted by one. A partial final sequence is padded with input 0 and target -100.
 
     Args:
         split: The split to read.
-        indices: Block indices, in the order of the batch's rows.
-        context_length: T.
+        indices: Sequence indices, in the order of the batch's rows.
+        context_length: Tokens per sequence.
         device: Device of the batch.
     Raises:
         IndexError: An index is out of range.
@@ -51,12 +51,12 @@ def read_blocks(
 
 
 class InMemoryBlocks:
-    """Blocks that are read once, in a single pass over the split, and kept in memory as uint16.
+    """Sequences that are read once, in a single pass over the split, and kept in memory as uint16.
 
     Args:
         split: The split to read.
-        indices: Ascending block indices.
-        context_length: T.
+        indices: Ascending sequence indices.
+        context_length: Tokens per sequence.
     """
 
     def __init__(self, split: TokenSplit, indices: Sequence[int] | np.ndarray, *, context_length: int) -> None:
@@ -64,7 +64,7 @@ class InMemoryBlocks:
 
     @classmethod
     def from_rows(cls, rows: np.ndarray) -> InMemoryBlocks:
-        """Wrap full blocks that are already in memory or memory-mapped, uint16 [B, T + 1]."""
+        """Wrap full sequences that are already in memory or memory-mapped, uint16 [B, T + 1]."""
         blocks = cls.__new__(cls)
         blocks._rows, blocks._num_targets = rows, np.full(len(rows), rows.shape[1] - 1)
         return blocks
@@ -74,17 +74,17 @@ class InMemoryBlocks:
 
     @property
     def context_length(self) -> int:
-        """T, targets per block."""
+        """T, tokens per sequence."""
         return self._rows.shape[1] - 1
 
     def batches(self, batch_size: int, *, device: torch.device) -> Iterator[Batch]:
-        """Yield all blocks in order. The last batch may be smaller."""
+        """Yield all sequences in order. The last batch may be smaller."""
         for start in range(0, len(self), batch_size):
             batch_slice = slice(start, start + batch_size)
             yield _to_batch(self._rows[batch_slice], self._num_targets[batch_slice], device)
 
     def gather(self, positions: np.ndarray, *, device: torch.device) -> Batch:
-        """Return a batch of the blocks at the given positions in this collection."""
+        """Return a batch of the sequences at the given positions in this collection."""
         return _to_batch(self._rows[positions], self._num_targets[positions], device)
 
 
@@ -103,7 +103,7 @@ def _read_rows(
     token_offsets = blocks * split.block_stride(context_length)
     num_targets = np.minimum(context_length, split.num_tokens - 1 - token_offsets)
     is_first_in_read = np.diff(blocks, prepend=blocks[:1] - 2) != 1
-    is_first_in_read[:: max(1, _READ_TOKENS // context_length)] = True  # avoids a second copy of a large fixed set
+    is_first_in_read[:: max(1, _READ_TOKENS // context_length)] = True  # caps the size of each read's buffer
     first_rows = np.flatnonzero(is_first_in_read)
     for first, end in zip(first_rows, np.append(first_rows, len(blocks))[1:], strict=True):
         begin = int(token_offsets[first])

@@ -1,11 +1,11 @@
 """Define the interface of the training stream, and open the configured loader.
 
-The stream yields blocks: sequences of T targets (predicted tokens). There are no DataLoader worker processes. Copying a
-batch through shared memory would cost more than assembling it: indexing into shards that are already in memory delivers
-hundreds of millions of targets per second, far more than these models consume.
+The stream yields sequences, which the code calls `blocks`. There are no DataLoader worker processes. Copying a batch
+through shared memory would cost more than assembling it: indexing into shards that are already in memory delivers
+hundreds of millions of tokens per second, far more than these models consume.
 
-In simulated decentralized training with N workers, one `batch` call returns a global batch of N·B blocks. Worker i gets
-rows i, i + N, i + 2N, … of the stream, also across shard groups and epochs, so the workers' blocks partition the
+In simulated decentralized training with N workers (model replicas), one `batch` call returns B sequences for each
+worker, N·B in total. Worker i gets sequences i, i + N, i + 2N, … of the entire stream, so the workers partition the
 stream.
 """
 
@@ -30,7 +30,7 @@ class BlockStream(Protocol):
     """The ordered training blocks: a pure function of cache, seed and position, with no state except buffers."""
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return the blocks at positions [first, first + count). Supports random access; sequential access is fastest.
+        """Return the sequences at positions [first, first + count). Any order works, but reading in order is fastest.
 
         Raises:
             ValueError: The positions are out of range, or the stream is closed.
@@ -38,20 +38,20 @@ class BlockStream(Protocol):
         """
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """Return the scalars to checkpoint: loader version, the settings that determine the order, and the cursor."""
+        """Return the loader version, the settings that determine the order, and `cursor` (sequences consumed)."""
 
     def check_state(self, state: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a setting differs from the saved state. The message shows both values."""
 
     def digest(self, num_blocks: int) -> str:
-        """Hash the content and order of the first `num_blocks` blocks; see the `digest` module."""
+        """Hash the content and order of the first `num_blocks` sequences; see the `digest` module."""
 
     def close(self) -> None:
         """Stop the background thread and free the buffers. Idempotent."""
 
 
 class StreamWrapper:
-    """Base class for streams that distribute another stream's blocks and delegate their state to it."""
+    """Base class for streams that divide an inner stream among ranks or workers. The inner stream holds the state."""
 
     def __init__(self, stream: BlockStream) -> None:
         self.stream = stream
@@ -85,14 +85,14 @@ def build_stream(
     Args:
         data: The data config.
         cache: The prepared cache.
-        context_length: T, targets per block.
+        context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
-        total_blocks: Number of blocks that training will read.
+        total_blocks: Number of sequences that training will read.
         device: Device of the batches.
-        num_workers: Number of workers that share the blocks.
-        is_full_batch: Whether every optimizer step uses the entire fixed set, which is then read in file order.
+        num_workers: Number of model replicas that share the sequences.
+        is_full_batch: Whether every optimizer step uses the entire fixed subset, which is then read in file order.
     Raises:
-        DataError: The cache has too few blocks. The message shows how to prepare enough.
+        DataError: The cache has too few sequences. The message shows how to prepare enough.
     """
     error = find_capacity_error(
         cache, data, needed_blocks=total_blocks, context_length=context_length, num_workers=num_workers

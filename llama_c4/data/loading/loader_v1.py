@@ -1,7 +1,7 @@
-"""Loader v1, the shuffling scheme of the sweeps published by WangZesen/tiny-llm.
+"""Loader v1, the shuffling scheme of the sweeps published at github.com/WangZesen/tiny-llm.
 
-The loader takes as many blocks (sequences of T targets) from the start of the cache as the run needs, and cuts this
-prefix into ranges. It shuffles the ranges, and then the blocks within each range. The order depends on the token
+The loader takes as many sequences (`blocks` in the code) from the start of the cache as the run needs, and cuts this
+prefix into ranges. It shuffles the ranges, and then the sequences within each range. The order depends on the token
 budget, so a run that uses this loader cannot be extended. Loader v2 is the default.
 """
 
@@ -31,19 +31,19 @@ def open_range_stream(
 
     Args:
         cache: The token cache. If it is smaller than the budget, the prefix is the entire training split.
-        context_length: T, targets per block.
+        context_length: T, tokens per sequence.
         buffer_size_mib: Size of a range in MiB.
         seed: Shuffle seed; None keeps file order.
-        total_blocks: Number of blocks that training will read.
+        total_blocks: Number of sequences that training will read.
         device: Device of the batches.
         prefetch: Read the next range in a background thread. Does not change the order.
         passes: Maximum number of passes over the prefix.
     """
-    prefix_blocks = min(total_blocks, cache.train.num_blocks(context_length))
+    prefix_sequences = min(total_blocks, cache.train.num_blocks(context_length))
 
     def build_order(pass_index: int) -> RangeOrder:
         return RangeOrder(
-            prefix_blocks,
+            prefix_sequences,
             buffer_size_mib=buffer_size_mib,
             context_length=context_length,
             seed=seed,

@@ -1,6 +1,6 @@
 """Loader v2, the default: read groups of shards in file order, and prefetch the next group in the background.
 
-The blocks (sequences of T targets) are shuffled within each group.
+The sequences (`blocks` in the code) are shuffled within each group.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ def open_group_stream(
 
     Args:
         cache: The token cache.
-        context_length: T, targets per block.
+        context_length: T, tokens per sequence.
         group_size: Number of consecutive shards that are shuffled together.
         seed: Shuffle seed; None keeps file order.
-        total_blocks: Number of blocks that training will read. Limits prefetching, but does not change the order.
+        total_blocks: Number of sequences that training will read. Limits prefetching, but does not change the order.
         device: Device of the batches.
         prefetch: Read the next group in a background thread. Does not change the order.
         passes: Maximum number of passes over the groups.

@@ -1,9 +1,11 @@
-"""Map positions in the training stream to blocks, as pure functions of sizes and a seed. Does not import torch.
+"""Map positions in the training stream to sequences, as pure functions of sizes and a seed. Does not import torch.
 
-A *block* is a sequence of T targets (predicted tokens). In a token stream, block i is tokens [iT, iT + T], so adjacent
-blocks share one token and n tokens contain floor((n - 1) / T) blocks. With sequence packing no token is shared: block i
-is tokens [iS, iS + T] with stride S = T + 1. `GroupOrder` and `RangeOrder` both visit each of their blocks exactly
-once, and support random access by position. A seed of None keeps file order.
+In the code, a sequence is called a `block`. For context length T, sequence i is the T + 1 tokens [iS, iS + T]. In a
+continuous token stream the stride S is T, so adjacent sequences share one token and n tokens contain floor((n - 1) / T)
+sequences. With sequence packing, S = T + 1 and no token is shared.
+
+Loader v2 (`GroupOrder`) shuffles within groups of shards, and loader v1 (`RangeOrder`) within ranges of a fixed size.
+Both visit each of their sequences exactly once, and support random access by position. A seed of None keeps file order.
 
 Permutations come from NumPy's PCG64, seeded with `SeedSequence([seed, purpose, counter])`, which is stable across NumPy
 releases. With several passes (`data.passes`), pass k >= 1 uses `SeedSequence([seed, purpose, counter, k])`.
@@ -28,20 +30,20 @@ MIB = 1 << 20
 def count_required_group_tokens(
     total_blocks: int, *, shard_tokens: int, group_size: int, context_length: int, stride: int | None = None
 ) -> int:
-    """Compute the tokens that loader v2 needs for `total_blocks`: full groups, plus the rest of the last block."""
+    """Compute the tokens that loader v2 needs: full shard groups, plus the rest of their last sequence."""
     stride = stride or context_length
     group_tokens = group_size * shard_tokens
-    groups = (total_blocks - 1) * stride // group_tokens + 1  # the last block starts in the last group
-    blocks = -(-groups * group_tokens // stride)
-    return (blocks - 1) * stride + context_length + 1
+    num_groups = (total_blocks - 1) * stride // group_tokens + 1  # the last sequence starts in the last group
+    num_sequences = -(-num_groups * group_tokens // stride)
+    return (num_sequences - 1) * stride + context_length + 1
 
 
 def count_required_tokens(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
     """Compute the training tokens that a cache needs for the configured loader to deliver `total_blocks`.
 
-    A run on a fixed subset (`data.fixed_tokens`) needs only the blocks of that subset. Loader v1 needs exactly
-    `total_blocks` blocks. Loader v2 needs full shard groups plus the rest of the last block, although it also uses a
-    partial last group if the source is exhausted. A multi-pass run needs only the tokens of one pass.
+    A run on a fixed subset (`data.fixed_tokens`) needs only the sequences of that subset. Loader v1 needs exactly
+    `total_blocks` sequences. Loader v2 needs full shard groups plus the rest of the last sequence, although it also
+    uses a partial last group if the source is exhausted. A multi-pass run needs only the tokens of one pass.
     """
     stride = context_length + uses_sequence_packing(data)
     if data.fixed_tokens is not None:
@@ -80,12 +82,12 @@ def _draw_permutation(length: int, seed: int | None, *seed_keys: int, pass_index
 
 @dataclass(frozen=True)
 class Span:
-    """Consecutive blocks that are loaded and shuffled together.
+    """Consecutive sequences that are loaded and shuffled together.
 
     Attributes:
         index: Index of the group (v2) or range (v1) in file order.
-        first_block: Index of the first block in file order.
-        num_blocks: Number of blocks.
+        first_block: Index of the first sequence in file order.
+        num_blocks: Number of sequences.
         first_position: Position in the training stream at which the span starts.
     """
 
@@ -100,12 +102,12 @@ class Span:
 
 
 class GroupOrder:
-    """The order of loader v2: groups of consecutive shards in file order, with the blocks of each group shuffled.
+    """The order of loader v2: groups of consecutive shards in file order, with the sequences of each group shuffled.
 
-    A block belongs to the group that contains its first token. If group g ends at token b_g, its blocks are
-    [ceil(b_{g-1} / S), ceil(b_g / S)). A group is usable only if its last block is complete. This excludes a partial
+    A sequence belongs to the group that contains its first token. If group g ends at token b_g, its sequences are
+    [ceil(b_{g-1} / S), ceil(b_g / S)). A group is usable only if its last sequence is complete. This excludes a partial
     last group, whose order would change when the cache is extended. If the source is exhausted, the cache cannot be
-    extended, so the full blocks of the last group are used too.
+    extended, so the full sequences of the last group are used too.
 
     Group g is always permuted entirely, with SeedSequence([seed, 1, g]), even if training stops inside it. The order
     therefore does not depend on the token budget.
@@ -113,11 +115,11 @@ class GroupOrder:
     Args:
         shard_tokens: Token count of each shard, in file order.
         group_size: Shards per group.
-        context_length: T, targets per block.
+        context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
-        complete: Whether the source is exhausted.
-        pass_index: k, the index of this pass over the blocks.
-        stride: S, tokens between the starts of consecutive blocks; None means T.
+        complete: Whether the cache contains its entire source.
+        pass_index: k, the index of this pass over the sequences.
+        stride: S, tokens between the starts of consecutive sequences; None means T.
     """
 
     def __init__(
@@ -139,11 +141,11 @@ class GroupOrder:
             token_ends[min(i, len(shard_tokens))] for i in range(group_size, len(shard_tokens) + group_size, group_size)
         ]
         stride = stride or context_length
-        block_ends = [-(-end // stride) for end in group_ends]
-        full_blocks = max((num_tokens - context_length - 1) // stride + 1, 0)
-        self._ends = [end for end in block_ends if end <= full_blocks]
-        if complete and full_blocks > self.capacity:
-            self._ends.append(full_blocks)
+        sequence_ends = [-(-end // stride) for end in group_ends]
+        num_full_sequences = max((num_tokens - context_length - 1) // stride + 1, 0)
+        self._ends = [end for end in sequence_ends if end <= num_full_sequences]
+        if complete and num_full_sequences > self.capacity:
+            self._ends.append(num_full_sequences)
 
     @property
     def num_spans(self) -> int:
@@ -152,11 +154,11 @@ class GroupOrder:
 
     @property
     def capacity(self) -> int:
-        """Number of blocks in all usable groups."""
+        """Number of sequences in all usable groups."""
         return self._ends[-1] if self._ends else 0
 
     def truncate(self, num_blocks: int) -> GroupOrder | None:
-        """Return the order of a cache with only the first `num_blocks` blocks; None if that is not a group boundary."""
+        """Restrict the order to the first `num_blocks` sequences; None if that is not a group boundary."""
         if num_blocks not in self._ends:
             return None
         truncated = copy(self)
@@ -175,23 +177,23 @@ class GroupOrder:
         return bisect_right(self._ends, position)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Return the shuffled block offsets within a group, int64 [num_blocks]."""
+        """Return the shuffled sequence offsets within a group, int64 [num_blocks]."""
         return _draw_permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
 
 
 class RangeOrder:
-    """The order of loader v1: cut the first blocks into ranges, shuffle the ranges, then shuffle within each range.
+    """The order of loader v1: cut the first sequences into ranges, shuffle the ranges, then shuffle within each range.
 
-    A range has floor(buffer bytes / (2 T)) blocks, and the last range has the remainder. The ranges are permuted with
-    SeedSequence([seed, 0]), and the blocks of range r (in file order) with SeedSequence([seed, 1, r]). The order
-    depends on `total_blocks`, and therefore on the token budget.
+    A range has floor(buffer bytes / (2 T)) sequences, and the last range has the remainder. The ranges are permuted
+    with SeedSequence([seed, 0]), and the sequences of range r (in file order) with SeedSequence([seed, 1, r]). The
+    order depends on `total_blocks`, and therefore on the token budget.
 
     Args:
-        total_blocks: Number of blocks to use, counted from the start of the cache.
+        total_blocks: Number of sequences to use, counted from the start of the cache.
         buffer_size_mib: Size of a range in MiB of uint16 tokens.
-        context_length: T, targets per block.
+        context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
-        pass_index: k, the index of this pass over the blocks.
+        pass_index: k, the index of this pass over the sequences.
     """
 
     def __init__(
@@ -208,7 +210,7 @@ class RangeOrder:
         self._ends = np.cumsum(lengths).tolist()
 
     def truncate(self, num_blocks: int) -> RangeOrder:
-        """Return the order of a cache with only the first `num_blocks` blocks."""
+        """Return the order of a cache with only the first `num_blocks` sequences."""
         return RangeOrder(num_blocks, **self._sizes, seed=self.seed, pass_index=self.pass_index)
 
     def span(self, span_index: int) -> Span:
@@ -226,15 +228,15 @@ class RangeOrder:
         return bisect_right(self._ends, position)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Return the shuffled block offsets within a range, int64 [num_blocks]."""
+        """Return the shuffled sequence offsets within a range, int64 [num_blocks]."""
         return _draw_permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
 
 
 class PassOrder:
-    """Several passes over the same M blocks. Pass k covers the positions [k·M, (k + 1)·M).
+    """Several passes over the same M sequences. Pass k covers the positions [k·M, (k + 1)·M).
 
     Args:
-        build_order: Returns the order of pass k. All passes have the same number of blocks and spans.
+        build_order: Returns the order of pass k. All passes have the same number of sequences and spans.
         passes: Number of passes.
     """
 
@@ -248,7 +250,7 @@ class PassOrder:
         """Number of spans per pass."""
 
     def truncate(self, pass_blocks: int) -> PassOrder | None:
-        """Restrict every pass to the first `pass_blocks` blocks; None if that is not a group boundary."""
+        """Restrict every pass to the first `pass_blocks` sequences; None if that is not a group boundary."""
         truncated = [self._build_order(k).truncate(pass_blocks) for k in range(self._passes)]
         orders = [order for order in truncated if order is not None]
         return PassOrder(orders.__getitem__, passes=self._passes) if orders else None
@@ -265,7 +267,7 @@ class PassOrder:
         return k * self.num_spans + self._build_order(k).find_span(offset)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Return the shuffled block offsets within a span, int64 [num_blocks]."""
+        """Return the shuffled sequence offsets within a span, int64 [num_blocks]."""
         return self._build_order(span.first_position // self.pass_blocks).rows(span)
 
 

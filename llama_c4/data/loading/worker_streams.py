@@ -1,10 +1,12 @@
-"""Distribute the training stream to the N workers of simulated decentralized training. Batches are [N, B, T].
+"""Distribute the training stream to the N workers (model replicas) of simulated decentralized training.
 
-split      the workers partition one stream: worker i gets blocks (sequences) i, i + N, i + 2N, …
-shared     every worker reads the same blocks
-separate   every worker reads a separate stream
+Batches have shape [N, batch size, context length], written [N, B, T]. The values of `topology.streams` are:
 
-With `split`, a stream position counts the blocks of all workers. Otherwise it counts the blocks of one worker.
+    split      the workers partition one stream: worker i gets sequences i, i + N, i + 2N, …
+    shared     every worker reads the same sequences
+    separate   every worker reads a separate stream
+
+With `split`, a stream position counts the sequences of all workers. Otherwise it counts the sequences of one worker.
 """
 
 from __future__ import annotations
@@ -21,14 +23,14 @@ from llama_c4.data.loading.loader import BlockStream, StreamWrapper
 
 @final
 class SplitStream(StreamWrapper):
-    """A `BlockStream` that assigns the blocks of one stream to the workers round-robin."""
+    """A `BlockStream` that assigns the sequences of one stream to the workers round-robin."""
 
     def __init__(self, stream: BlockStream, num_workers: int) -> None:
         super().__init__(stream)
         self._num_workers = num_workers
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return the blocks [first, first + count) as [N, count / N, T]. Both arguments must be multiples of N."""
+        """Return the sequences [first, first + count) as [N, count / N, T]. Both arguments must be multiples of N."""
         if first % self._num_workers:
             raise ValueError(f"position {first} is not a multiple of {self._num_workers} workers")
         batch = split_among_workers(self.stream.batch(first, count), self._num_workers)
@@ -37,14 +39,14 @@ class SplitStream(StreamWrapper):
 
 @final
 class SharedStream(StreamWrapper):
-    """A `BlockStream` that gives every worker the same blocks."""
+    """A `BlockStream` that gives every worker the same sequences."""
 
     def __init__(self, stream: BlockStream, num_workers: int) -> None:
         super().__init__(stream)
         self._num_workers = num_workers
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return the blocks [first, first + count), repeated for every worker, [N, count, T]."""
+        """Return the sequences [first, first + count), repeated for every worker, [N, count, T]."""
         batch = self.stream.batch(first, count)
         tokens, targets = (x.expand(self._num_workers, *x.shape).contiguous() for x in (batch.tokens, batch.targets))
         return Batch(tokens, targets, batch.num_targets * self._num_workers)
@@ -58,7 +60,7 @@ class SeparateStreams:
         self._streams = list(streams)
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return the blocks [first, first + count) of each worker's stream, [N, count, T]."""
+        """Return the sequences [first, first + count) of each worker's stream, [N, count, T]."""
         batch_by_stream = {id(stream): stream.batch(first, count) for stream in self._list_distinct_streams()}
         batches = [batch_by_stream[id(stream)] for stream in self._streams]
         return Batch(

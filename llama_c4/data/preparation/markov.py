@@ -26,7 +26,7 @@ class MarkovPreparation:
         self._display = display
 
     def is_large_enough(self, cache: TokenCache) -> bool:
-        """Check that both splits are complete. Their lengths count as settings, so they are compared separately."""
+        """Check that both splits are complete. `check_existing` compares their lengths with the config."""
         return has_enough_tokens(cache.train, None) and has_enough_tokens(cache.validation, None)
 
     def check_existing(self, cache: TokenCache) -> None:

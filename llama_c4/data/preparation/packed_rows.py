@@ -1,7 +1,7 @@
-"""Prepare caches from token files, and from text corpora with sequence packing.
+"""Prepare token caches from pre-tokenized files, and from text corpora with sequence packing.
 
 Sequence packing takes only seconds or minutes, so it starts over after an interruption. A text corpus is first
-tokenized into an intermediate cache in the working folder; an interrupted tokenization does resume.
+tokenized into an intermediate cache in the working folder (`NAME.partial`); an interrupted tokenization does resume.
 """
 
 from __future__ import annotations
@@ -37,8 +37,11 @@ class TokenFilesPreparation:
     """Copies token files into a cache, with or without sequence packing, up to the requested token count.
 
     Args:
+        data: The data config.
+        vocab_size: The model's vocabulary size.
         context_length: T. With sequence packing, each row has T + 1 tokens.
         train_tokens_needed: Training tokens to copy if `data.train_tokens` is null.
+        display: Shows progress and warnings.
     """
 
     def __init__(
@@ -154,21 +157,21 @@ class PackedTextPreparation:
                 f"data.cache_dir={base.path} cannot be extended, because data.tokenizer={self._data.tokenizer} now "
                 "produces a different tokenizer. Prepare a new data.cache_dir."
             )
-        train = self._pack(working_folder, text_cache)
-        while not has_min_tokens(train, self._min_tokens):  # packing drops tokens, so tokenize more
+        train_record = self._pack(working_folder, text_cache)
+        while not has_min_tokens(train_record, self._min_tokens):  # packing drops tokens, so tokenize more
             assert self._min_tokens is not None
-            growth_factor = self._min_tokens / max(train["tokens"], self._min_tokens // 2)
+            growth_factor = self._min_tokens / max(train_record["tokens"], self._min_tokens // 2)
             text_cache = self._prepare_text_cache(
                 working_folder.path / TEXT_CACHE_FOLDER, math.ceil(text_cache.train.num_tokens * growth_factor)
             )
-            train = self._pack(working_folder, text_cache)
+            train_record = self._pack(working_folder, text_cache)
         with translate_write_errors(working_folder.path):
             for name in (CACHE_TOKENIZER_FILE, *(shard.path.name for shard in text_cache.validation.shards)):
                 shutil.copyfile(text_cache.path / name, working_folder.path / name)
-        packing = {"read": text_cache.train.num_tokens, "kept": train["tokens"]}
+        packing = {"read": text_cache.train.num_tokens, "kept": train_record["tokens"]}
         working_folder.write_provenance({**read_provenance(text_cache.path), "packing": packing})
         manifest = {key: value for key, value in text_cache.manifest.items() if key != "identity"}
-        splits = {"validation": manifest["splits"]["validation"], "train": train}
+        splits = {"validation": manifest["splits"]["validation"], "train": train_record}
         return {**manifest, **self._row_settings, "ancestors": build_ancestors(base), "splits": splits}
 
     def _build_text_preparation(self, train_tokens: int | None) -> TextPreparation:
@@ -219,8 +222,15 @@ def write_tokens(
     min_tokens: int | None,
     display: PreparationDisplay,
 ) -> dict[str, Any]:
-    """Write token arrays [n], or rows [n, T + 1], until the split has `min_tokens` tokens. Rows are never cut.
+    """Write tokens to the shards of a split until it has enough.
 
+    Args:
+        working_folder: Destination of the shards.
+        split: `train` or `validation`.
+        pieces: Token arrays [n], or packed rows [n, T + 1]. Rows are never cut.
+        shard_tokens: Tokens per full shard.
+        min_tokens: Stop once the split has this many tokens; None writes all pieces.
+        display: Shows progress.
     Returns:
         The manifest record of the split.
     """

@@ -1,4 +1,4 @@
-"""Manage `NAME.partial`, the locked working folder in which the cache `NAME` is prepared.
+"""Manage `NAME.partial`, the locked working folder in which the token cache `NAME` is prepared.
 
 Its journal (`progress.json`) lets an interrupted preparation resume.
 """
@@ -95,7 +95,7 @@ class WorkingFolder:
         self._save({**self._journal, "commit": commit})
 
     def get_full_shards(self, split: str) -> FullShards | None:
-        """Return the full shards written for a split and the cursor after them, or None if there are none yet."""
+        """Return a split's full shards and the corpus position after them, or None if there are none yet."""
         record = self._journal["full_shards"].get(split)
         return FullShards.from_json(record) if record is not None else None
 
@@ -112,11 +112,11 @@ class WorkingFolder:
         self._save_split_record("finished", split, record)
 
     def write_provenance(self, record: dict[str, Any]) -> None:
-        """Write the `provenance.json` that is published with the cache."""
+        """Write `provenance.json`, which records how the cache was prepared."""
         _write_json(self.path / PROVENANCE_FILE, record)
 
     def measure_overlap(self, splits: dict[str, Any], separator: int | None) -> Overlap:
-        """Count duplicates between the finished splits, given their manifest records."""
+        """Count the validation documents that also occur in training, given the splits' manifest records."""
         train, validation = (map(self._locate, splits[name]["shards"]) for name in ("train", "validation"))
         return measure_overlap(train, validation, separator)
 
@@ -160,9 +160,7 @@ class WorkingFolder:
             self.discard()
 
     def _move_into_cache(self, shards: Collection[str], manifest: dict[str, Any]) -> None:
-        """Extend the cache without modifying any shard that the old manifest lists, so that running jobs are
-        unaffected.
-        """
+        """Extend the cache in place. Existing shards keep their content, so running jobs are unaffected."""
         for name in (*shards, PROVENANCE_FILE):
             if (self.path / name).exists():
                 (self.path / name).rename(self._cache_path / name)

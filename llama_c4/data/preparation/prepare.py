@@ -45,24 +45,24 @@ def prepare(
 ) -> TokenCache:
     """Build the token cache at `data.cache_dir`, or reuse, resume or extend an existing cache.
 
-    An existing cache is compared with the config and hashed, and is returned unchanged if it has enough tokens.
+    An existing cache is checked against the config and its checksums, and returned as is if it has enough tokens.
     Otherwise shards are appended: the full shards stay byte-identical, and the old training tokens remain a prefix. The
     result does not depend on the number of processes or on interruptions.
 
     Args:
         data: The data config.
         vocab_size: V, the model's vocabulary size.
-        context_length: T. A cache is rejected if it is too small for one block (a sequence of T + 1 tokens).
+        context_length: T. A cache is rejected if it is too small for one sequence of T + 1 tokens.
         train_tokens_needed: Tokens that the run's loader needs (see `shuffle_order.count_required_tokens`). Used for
             Hub data and token files if `data.train_tokens` is null.
-        verify: Only compare and hash the cache, which must exist.
+        verify: Only check an existing cache against the config and its checksums.
         progress: Show progress on stderr.
     Returns:
         The opened cache.
     Raises:
         DataError: The source is empty or corrupt, the disk is full, the cache has different settings, or another
             process is preparing it. The full shards of a text corpus are kept.
-        SystemExit: With code 75, on SIGTERM. The full shards are kept too.
+        SystemExit: On SIGTERM, with code 75 (stopped, can be resumed). The full shards are kept too.
     """
     path = Path(data.cache_dir)
     with exit_on_sigterm(), PreparationDisplay(enabled=progress) as display:

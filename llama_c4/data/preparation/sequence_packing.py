@@ -29,9 +29,9 @@ def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[
     starts = np.flatnonzero(tokens == begin)
     lengths = np.minimum(np.diff(starts, append=len(tokens)), longest)
     truncated_documents = np.concatenate(
-        [tokens[:0], *(tokens[s : s + n] for s, n in zip(starts, lengths, strict=True))]
+        [tokens[:0], *(tokens[start : start + length] for start, length in zip(starts, lengths, strict=True))]
     )
-    offsets = np.concatenate([[0], np.cumsum(lengths)])  # document starts in `kept`
+    offsets = np.concatenate([[0], np.cumsum(lengths)])  # document starts in `truncated_documents`
     rows, next_document = list[Tokens](), 0
     while offsets[next_document] + row_tokens <= len(truncated_documents):
         rows.append(truncated_documents[offsets[next_document] : offsets[next_document] + row_tokens])
@@ -41,7 +41,7 @@ def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[
 
 
 def pack_stream(pieces: Iterable[Tokens], *, begin: int, longest: int, row_tokens: int) -> Iterator[Tokens]:
-    """Pack a token stream that arrives in pieces. The rows do not depend on the piece boundaries."""
+    """Apply `pack` to a token stream that arrives in pieces. The rows do not depend on the piece boundaries."""
     pending = np.empty(0, np.uint16)
     for piece in pieces:
         pending = np.concatenate([pending, piece])

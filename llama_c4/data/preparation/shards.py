@@ -45,7 +45,7 @@ class EncodedBatch:
         )
 
     def drop_tokens(self, num_tokens: int) -> EncodedBatch:
-        """Return a batch without the first `num_tokens` tokens of the first document."""
+        """Return a batch without the first `num_tokens` tokens of its first document."""
         return replace(
             self, tokens=self.tokens[num_tokens:], ends=self.ends - num_tokens, start=self.start - num_tokens
         )
@@ -111,11 +111,11 @@ class SplitWriter:
 
     Args:
         folder: Destination of the shards.
-        name: The split.
+        name: `train` or `validation`.
         shard_tokens: Tokens per full shard.
         start: Existing full shards. The first tokens added must start at their cursor.
         on_full_shard: Called with all full shards after each new shard is synced to disk.
-        unknown_id: The tokenizer's unknown token, whose occurrences are counted.
+        unknown_id: Id of the tokenizer's `<unk>` token, whose occurrences are counted; None if it has none.
     """
 
     def __init__(
@@ -185,7 +185,7 @@ class SplitWriter:
         }
 
     def abort(self) -> None:
-        """Delete the unfinished shard file, which no journal or manifest refers to."""
+        """Delete the unfinished shard file, if any. A resumed preparation does not need it."""
         if self._shard is not None:
             self._shard.remove()
             self._shard = None

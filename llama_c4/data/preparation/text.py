@@ -1,4 +1,4 @@
-"""Prepare a cache from a text corpus: resolve the source and tokenizer, write both splits, record provenance."""
+"""Prepare a token cache from a text corpus: load the source and the tokenizer, and write both splits."""
 
 from __future__ import annotations
 
@@ -84,7 +84,8 @@ class TextPreparation:
         source = build_source(self._data, temporary_dir=working_folder.path / "corpus", legacy=self._legacy)
         settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
         request = {**settings, "tokenizer": self._describe_requested_tokenizer()}
-        # Version 0.1.0 wrote journals without a file signature. Resume such a journal if it read the same documents.
+        # llama_c4 0.1.0 saved its progress without a hash of the validation files. Resume such a preparation if the
+        # old rules for reading files give the same documents.
         if not (working_folder.was_started_with(request) and self._matches_legacy_reading(source)):
             request |= _compute_file_signature(source)
         if working_folder.resume(request, base=base.identity if base is not None else None):
@@ -123,7 +124,7 @@ class TextPreparation:
         }
 
     def _matches_legacy_reading(self, source: DocumentSource) -> bool:
-        """Check whether older versions (see `provenance.is_legacy`) read the same documents into each split."""
+        """Check whether older llama_c4 versions (see `is_legacy`) read the same documents into each split."""
         data = self._data
         try:
             if isinstance(source, FilesCorpus) and isinstance(data, FilesConfig):
@@ -138,7 +139,7 @@ class TextPreparation:
     def _compare_dataset_files(self, cache: TokenCache, source: HubCorpus) -> list[str]:
         """List the differences between a local `data=hub` folder and the cache.
 
-        Caches built by older versions recorded no file hashes. For those, only warn if a file is newer than the cache.
+        A cache built by an older llama_c4 version has no file hashes, so only warn if a file is newer than the cache.
         """
         if not self._legacy:
             return compare_files(cache, source.list_local_files)
@@ -153,7 +154,7 @@ class TextPreparation:
     def _record_provenance(
         self, working_folder: WorkingFolder, source: DocumentSource, splits: dict[str, Any], eos_id: int
     ) -> None:
-        """Write the provenance: the source files, and the documents that occur in both splits.
+        """Write `provenance.json`: the source files, and the documents that occur in both splits.
 
         Raises:
             DataError: A new cache exceeds `data.max_duplicates`. An existing cache is exempt, because runs may depend
@@ -189,7 +190,7 @@ class TextPreparation:
         return working_folder.commit
 
     def _describe_requested_tokenizer(self) -> dict[str, Any]:
-        """Identify the configured tokenizer without loading it."""
+        """Return the values that identify the configured tokenizer, without loading it."""
         origin, revision = resolve_tokenizer_origin(self._data)
         fingerprint = compute_file_fingerprint(self._data.tokenizer) if origin == "file" else None
         return {
@@ -215,20 +216,20 @@ class TextPreparation:
         if record is not None:
             return load_cached_tokenizer(working_folder.path, record, name=self._data.tokenizer), record
         self._display.note(f"tokenizer: {self._data.tokenizer}")
-        tokenizer, origin = load_tokenizer(self._data, source, vocab_size=self._vocab_size)
+        tokenizer, origin_fields = load_tokenizer(self._data, source, vocab_size=self._vocab_size)
         if tokenizer.may_lose_text:
             self._display.warn(
                 f"data.tokenizer={self._data.tokenizer} does not cover all characters and has no unknown token, so "
                 "some text may be lost. Set data.tokenizer=train to build a lossless tokenizer."
             )
-        if origin["origin"] == "train" and tokenizer.num_unused:
+        if origin_fields["origin"] == "train" and tokenizer.num_unused:
             num_learned = self._vocab_size - tokenizer.num_unused
             self._display.note(
                 f"model.vocab_size={self._vocab_size}: the training text yields only {num_learned} entries; "
                 "the remaining ids are unused"
             )
         record = {
-            **origin,
+            **origin_fields,
             "fingerprint": tokenizer.fingerprint,
             "vocab_size": tokenizer.vocab_size,
             "eos_token": tokenizer.eos_token,
@@ -273,7 +274,7 @@ def resolve_train_tokens(data: TextConfig, train_tokens_needed: int | None) -> i
 
 
 def build_ancestors(base: TokenCache | None) -> list[dict[str, Any]]:
-    """Build the manifest's `ancestors` list for a cache that extends `base`."""
+    """Build the manifest's `ancestors`: the cache being extended (`base`) and every cache that it extends."""
     if base is None:
         return []
     return [*base.manifest["ancestors"], {"identity": base.identity, "train_tokens": base.train.num_tokens}]

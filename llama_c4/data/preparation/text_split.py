@@ -29,7 +29,7 @@ from llama_c4.data.sources.documents import (
 from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_on_unsafe_cuts
 
 UNKNOWN_CHECK_TOKENS = 1_000_000
-"""From this many tokens on, the fraction of unknown tokens is checked after each batch, to fail early."""
+"""From this many tokens on, the fraction of `<unk>` tokens is checked after each batch, to fail early."""
 
 
 class TextSplitBuilder:
@@ -37,7 +37,12 @@ class TextSplitBuilder:
 
     Args:
         name: `train` or `validation`.
+        data: The data config.
         min_tokens: Stop after the document that reaches this token count; None writes the entire split.
+        working_folder: Receives the shards, and records the progress for resuming.
+        source: The corpus.
+        encoder: Tokenizes the documents.
+        display: Shows progress and warnings.
     """
 
     def __init__(
@@ -123,7 +128,10 @@ class TextSplitBuilder:
         """Add batches until the split has the requested number of tokens.
 
         Args:
-            offset: Tokens of the first document that are already in a full shard.
+            writer: Writes the tokens to shards.
+            batches: The tokenized documents.
+            read_progress: The reader's progress, for the display.
+            offset: Number of tokens of the first document that are already in a full shard.
         Returns:
             True if the corpus ended first.
         """
@@ -133,8 +141,8 @@ class TextSplitBuilder:
                 if offset >= batch.ends[0]:
                     raise CorpusChangedError
                 batch, offset = batch.drop_tokens(offset), 0
-            reached = min_tokens is not None and writer.num_tokens + int(batch.ends[-1]) >= min_tokens
-            if min_tokens is not None and reached:
+            has_enough = min_tokens is not None and writer.num_tokens + int(batch.ends[-1]) >= min_tokens
+            if min_tokens is not None and has_enough:
                 batch = batch.keep_documents(int(np.searchsorted(batch.ends, min_tokens - writer.num_tokens)) + 1)
             writer.add(batch)
             if writer.num_tokens >= UNKNOWN_CHECK_TOKENS:
@@ -144,7 +152,7 @@ class TextSplitBuilder:
                 tokens=writer.num_tokens,
                 fraction=_estimate_progress(writer, read_progress, min_tokens),
             )
-            if reached:
+            if has_enough:
                 return False
         return True
 

@@ -1,4 +1,4 @@
-"""Build the corpus and tokenizer of a data config, and the settings that the manifest records for them."""
+"""Build the corpus and tokenizer of a data config, and the settings that a token cache's manifest records."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer, read_tokenizer, trai
 from llama_c4.data.tokenization.training_sample import sample_texts
 
 OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_tokens": False}
-"""Source settings and their defaults. Manifests omit these defaults, so that older caches keep their identity."""
+"""Source settings and their defaults. Manifests omit these defaults, so that older caches keep their manifest hash."""
 
 
 def build_source(data: TextConfig, *, temporary_dir: Path, legacy: bool = False) -> DocumentSource:
@@ -40,7 +40,7 @@ def build_source(data: TextConfig, *, temporary_dir: Path, legacy: bool = False)
     Args:
         data: The data config.
         temporary_dir: Folder for files that are needed only while the corpus is read.
-        legacy: Select and split files as older versions did; see `provenance.is_legacy`.
+        legacy: Select and split files as older llama_c4 versions did; see `provenance.is_legacy`.
     Raises:
         DataError: Local files are missing.
     """
@@ -67,7 +67,7 @@ def load_tokenizer(
     Args:
         data: The data config.
         source: The corpus. With `data.tokenizer=train`, its training split is used to train the tokenizer.
-        vocab_size: V of the model, which must equal the tokenizer's vocabulary size.
+        vocab_size: The model's vocabulary size, which must equal the tokenizer's.
     Returns:
         The tokenizer, and its `origin` (`train`, `file` or a repository) and `revision` (a commit).
     Raises:
@@ -137,6 +137,7 @@ def build_row_settings(data: TextConfig | TokenFilesConfig, *, context_length: i
     """Build the manifest's sequence packing settings. A cache without sequence packing omits them.
 
     Args:
+        data: The data config.
         context_length: T, for rows of T + 1 tokens. If None, it is omitted and therefore not compared with the cache.
     """
     rows: dict[str, Any] = {"longest_document": data.longest_document}

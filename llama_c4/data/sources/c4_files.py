@@ -40,14 +40,15 @@ class C4Files:
 
 @translate_read_errors("data.files")
 def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> C4Files:
-    """Find the files of both splits.
+    """Find the files of both splits. Validation files are never used for training.
 
-    If `files` is a folder, only `c4-train.*-of-*.json.gz` and `c4-validation.*-of-*.json.gz` in it (or in its subfolder
-    `en`) are used, sorted by shard number. If it is a glob, it selects the training files, in natural sort order.
-    Validation files come from `validation_files` or from the folder of the training files, and are never used for
-    training. Other files that are named as held-out data are skipped, unless `legacy` is set (see
-    `provenance.is_legacy`).
-
+    Args:
+        files: A folder or a glob. In a folder (or its subfolder `en`), only `c4-train.*-of-*.json.gz` and
+            `c4-validation.*-of-*.json.gz` are used, sorted by shard number. A glob selects the training files, in
+            natural sort order.
+        validation_files: The validation files; None looks for them in the folder of the training files.
+        legacy: Train on files that are named as held-out data, as older llama_c4 versions did, instead of skipping
+            them.
     Raises:
         DataError: A split has no files, two files have the same shard number, or a file cannot be read.
     """

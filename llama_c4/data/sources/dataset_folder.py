@@ -26,6 +26,9 @@ def find_metadata_files(names: Mapping[Path, str]) -> list[Path]:
     A folder counts as a dataset if it has JSON, parquet or Arrow files, a training split, or a dataset card. For any
     other folder, such as a collection of Markdown pages or source code, the result is empty, so these files remain in
     the corpus.
+
+    Args:
+        names: Path of each file → its name relative to the folder.
     """
     data_names = [name for path, name in names.items() if not _METADATA_FILE.fullmatch(path.name)]
     is_dataset = any(has_row_suffix(name) or infer_split(name) == "train" for name in data_names)
@@ -37,7 +40,7 @@ def find_metadata_files(names: Mapping[Path, str]) -> list[Path]:
 
 
 def read_saved_splits(folder: Path) -> dict[str, list[Path]] | None:
-    """Return the Arrow files of each split that `save_to_disk` wrote; None for another kind of folder."""
+    """Return the Arrow files of each split that `save_to_disk` wrote; None if it did not write this folder."""
 
     def list_shards(dataset: Path) -> list[Path]:
         # Other Arrow files in the folder are cached results of `map`, `filter` or `shuffle`.

@@ -24,7 +24,7 @@ class SourceFile:
 
     Attributes:
         sha256: Hash of the bytes on disk; None until the file is read to its end.
-        path: Location of the file, if it has yet to be read.
+        path: Location of the file. Set in file listings, but not in a `ReadSnapshot`.
     """
 
     name: str
@@ -56,7 +56,7 @@ class ReadSnapshot:
         return (*self._files[: self._num_finished], *unfinished)
 
     def with_skipped_row(self, file: str, kind: str) -> ReadSnapshot:
-        """Return a snapshot with one more skipped row of this file and kind."""
+        """Return a snapshot that counts one more row of `file` as skipped, for the reason `kind`."""
         kinds = dict(self.skipped.get(file, {}))
         kinds[kind] = kinds.get(kind, 0) + 1
         return replace(self, skipped={**self.skipped, file: kinds})
@@ -107,7 +107,7 @@ class ReadProgress:
         return Document(text, self.snapshot)
 
     def skip(self, file: str, row: SkippedRow) -> None:
-        """Count a row without usable text. Raises DataError once the file is far over the limit."""
+        """Count a row without usable text. Raises DataError once the file is far over `max_skipped`."""
         self.snapshot = self.snapshot.with_skipped_row(file, row.kind)
         self._row_counts.add(row)
         if self._row_counts.num_skipped > _SKIPPED_ROWS_SLACK + self._max_skipped * self._row_counts.num_rows:
@@ -166,10 +166,10 @@ class ShuffleByteLimit:
     """The byte limit of a shuffle buffer.
 
     Attributes:
-        limit: In bytes.
-        legacy_documents: When extending a cache that records no limit, its number of documents. If the limit is
-            exceeded within these documents, an older version built the cache without a limit, so the limit is disabled
-            to reproduce its order.
+        limit: Maximum bytes of text in the buffer.
+        legacy_documents: When extending a cache whose manifest records no limit, the number of documents in that cache.
+            If the limit is exceeded within these documents, the cache must come from an older llama_c4 version that had
+            no limit, so the limit is disabled to reproduce the cache's order.
         first_exceeded_at: Number of documents yielded when the limit was first exceeded; None if it never was.
     """
 

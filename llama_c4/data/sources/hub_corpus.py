@@ -28,7 +28,7 @@ class HubCorpus:
     Args:
         data: The dataset's name, files and text field.
         sleep: Waits for the given number of seconds between retries.
-        legacy: Select files as older versions did; see `provenance.is_legacy`.
+        legacy: Select files as older llama_c4 versions did; see `provenance.is_legacy`.
     Attributes:
         folder: The dataset's local folder; None if it is on the Hub.
     """
@@ -43,7 +43,7 @@ class HubCorpus:
     def settings(self) -> dict[str, object]:
         data = self._data
         names = ("dataset", "dataset_config", "dataset_files", "text_field", "holdout_every")
-        # Without a revision, the key is omitted, so that the config matches a cache of any commit.
+        # Without a revision, the key is omitted, so that the config matches a token cache built from any commit.
         commit = {} if data.revision is None else {"revision": data.revision}
         return {"kind": "hub", **{name: getattr(data, name) for name in names}, **commit}
 
@@ -83,7 +83,7 @@ class HubCorpus:
         ]
 
     def describe_files(self, split: str, *, text_bytes: int | None) -> list[dict[str, Any]]:
-        """Describe the files of a split for `provenance.json`.
+        """Describe the files of a split for `provenance.json`, which records how a token cache was prepared.
 
         Args:
             split: `train` or `validation`.
@@ -92,14 +92,14 @@ class HubCorpus:
         """
         if self.folder is None:
             return [{"name": name} for name in compute_relative_names(self.selection.files(split)).values()]
-        records, offset = list[dict[str, Any]](), 0
+        records, preceding_bytes = list[dict[str, Any]](), 0
         for file in self.list_local_files(split):
             digest = None
-            if text_bytes is None or offset < _MIN_HASHED_BYTES + 4 * text_bytes:
+            if text_bytes is None or preceding_bytes < _MIN_HASHED_BYTES + 4 * text_bytes:
                 with translate_read_errors(file.name), (self.folder / file.name).open("rb") as content:
                     digest = hashlib.file_digest(content, "sha256").hexdigest()
             records.append({"name": file.name, "bytes": file.num_bytes, "sha256": digest})
-            offset += file.num_bytes
+            preceding_bytes += file.num_bytes
         return records
 
     def _load_builder(self) -> Any:

@@ -25,7 +25,7 @@ OPEN_DELAYS_SECONDS = (1.0,)
 READ_DELAYS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0)
 """Backoff delays after a failure in mid-stream. A successfully read row resets the backoff."""
 BOOKMARK_ROWS = 1000
-"""Rows between the bookmarks from which a failed stream can resume."""
+"""Rows between bookmarks, the saved positions from which a failed stream can resume."""
 
 _OFFLINE_HINT = (
     "To work offline, use local files (data=c4_files data.files=/path/to/en data.tokenizer=/path/to/tokenizer.json) "
@@ -35,7 +35,7 @@ _OFFLINE_HINT = (
 
 @final
 class _RetryLogFilter(logging.Filter):
-    """Replaces the clients' multi-line retry messages with a single line."""
+    """Replaces the Hugging Face libraries' multi-line retry messages with a single line."""
 
     _RETRY_MESSAGE = re.compile(r"thrown while requesting|retry", re.IGNORECASE)
     _has_logged = False
@@ -123,6 +123,10 @@ def stream_rows(
 ) -> Generator[DatasetRow, None, None]:
     """Yield each row of a stream exactly once, reopening the stream and resuming after failures.
 
+    Args:
+        open_stream: Returns a new iterable over the rows.
+        name: The stream's name in error messages.
+        sleep: Waits for the given number of seconds between retries.
     Raises:
         DataError: The stream cannot be opened, or stays unavailable for minutes after a failure.
     """
@@ -204,7 +208,7 @@ _CONNECTION_ERRORS = {"ConnectionError", "ConnectError", "LocalEntryNotFoundErro
 def _is_transient(error: Exception) -> bool:
     """Check whether a retry may succeed, as after a refused or dropped connection, a timeout or a server error.
 
-    A missing file also counts as transient, because a 403 from a busy server is reported as one. Network clients raise
+    FileNotFoundError also counts as transient, because a 403 from a busy server raises it. Network clients raise
     subclasses of OSError or plain Exception, whereas data errors and bugs raise ValueError and similar built-in types.
     """
     classes = type(error).__mro__

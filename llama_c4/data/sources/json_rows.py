@@ -152,7 +152,7 @@ class RowCounts:
         self._first.setdefault(row.kind, (self.num_rows, row))
 
     def raise_error(self, file: str, limit: float) -> NoReturn:
-        """Raise a DataError that describes the skipped rows and suggests a fix."""
+        """Raise a DataError that describes the skipped rows and suggests a fix. `limit` is `data.max_skipped`."""
         kind = self._kinds.most_common(1)[0][0]
         row_number, row = self._first[kind]
         fields = f" and has the fields {', '.join(map(str, row.fields[:12]))}" if row.fields else ""
@@ -219,7 +219,7 @@ def extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
 
 
 def restore_long_strings(values: list[object], strings: dict[str, bytes]) -> None:
-    """Replace placeholders in place, in the top-level fields of rows and of arrays of rows."""
+    """Put the texts from `extract_long_strings` back, in place, into the top-level fields of the parsed rows."""
     for value in values:
         for row in value if isinstance(value, list) else [value]:
             if isinstance(row, dict):

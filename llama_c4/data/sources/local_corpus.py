@@ -25,7 +25,7 @@ class FilesCorpus:
 
     Args:
         data: Location and format of the files.
-        legacy: Select and split files as older versions did; see `provenance.is_legacy`.
+        legacy: Select and split files as older llama_c4 versions did; see `provenance.is_legacy`.
     """
 
     def __init__(self, data: FilesConfig, *, legacy: bool = False) -> None:

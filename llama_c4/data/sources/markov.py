@@ -29,8 +29,8 @@ class MarkovChain:
     """A random Markov chain.
 
     Args:
-        vocab_size: V.
-        successors: m, at most V.
+        vocab_size: V, the number of tokens.
+        successors: m, the number of tokens that can follow each token; at most V.
         seed: Determines the permutation, the offsets, their probabilities, and the sampled streams.
     Attributes:
         successors: [V, m]. Token v is followed by `successors[v, j]` with probability `probabilities[j]`.

@@ -16,7 +16,7 @@ _SPECIAL_TOKEN = re.compile(r"<\S+>|\[[A-Z]+\]")
 
 
 def matches_legacy_rule(separator: str | None) -> bool:
-    """Check whether `split_documents` gives the same documents with and without `legacy`."""
+    """Check whether a separator splits a file as in older llama_c4 versions, which matched only whole lines."""
     return not separator or not (separator in (*_NEWLINE, *_BLANK_LINE) or _SPECIAL_TOKEN.fullmatch(separator))
 
 
@@ -28,7 +28,7 @@ def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *
         lines: Its lines, including their line endings.
         separator: The value of `data.separator`. A special token such as `<|endoftext|>` matches anywhere in a line.
             Any other separator, such as `---`, could occur in prose and therefore matches only a whole line.
-        legacy: Match every separator only against whole lines, as older versions did.
+        legacy: Match every separator only against whole lines, as older llama_c4 versions did.
     """
     if separator is None:
         yield _normalize(path, utf8.concatenate(lines))
@@ -44,7 +44,9 @@ def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *
 
 def _isolate_marker(lines: Iterator[bytes], marker: bytes) -> Iterator[bytes]:
     """Yield every occurrence of the marker as a separate line."""
-    for line in (part for block in lines for part in block.splitlines(keepends=True)):  # a lone CR ends a line too
+    for line in (
+        part for input_line in lines for part in input_line.splitlines(keepends=True)
+    ):  # a lone CR ends a line too
         start = 0
         while (end := line.find(marker, start)) >= 0:
             if line[start:end].strip():

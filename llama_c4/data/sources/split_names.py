@@ -22,7 +22,7 @@ _DELIMITERS = re.compile(r"[-._ =0-9]+")
 
 @dataclass
 class FileSelection(Generic[File]):
-    """The files of each split in reading order, and the skipped files with the reason for each."""
+    """The files of each split in reading order, and the skipped files with the reason for skipping each."""
 
     train: list[File] = field(default_factory=list)
     validation: list[File] = field(default_factory=list)
@@ -102,8 +102,8 @@ def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[F
 
     Args:
         names: Relative name of each file, in reading order.
-        explicit: Whether the user selected the files by name or glob. If so, and if their names all indicate the same
-            split, they are all used for training.
+        explicit: Whether the user selected the files by name or glob, rather than by folder. If so, and if their names
+            all indicate the same split, they are all used for training.
     """
     splits = {file: infer_split(name) for file, name in names.items()}
     splits |= _match_counterparts({file: name for file, name in names.items() if splits[file] is None})

@@ -62,9 +62,9 @@ class TextFormat:
 
     Attributes:
         field: The field of a row that contains the text.
-        plain: Read a file that is not JSON, parquet or Arrow as plain text. If False, its lines are invalid rows.
+        plain: Read a file that is not JSON, parquet or Arrow as plain text. If False, parse it as JSON Lines.
         separator: Separates the documents of a plain text file; see `plain_text.split_documents`.
-        legacy: Match the separator only against whole lines, as older versions did.
+        legacy: Match the separator only against whole lines, as older llama_c4 versions did.
     """
 
     field: str = "text"
@@ -206,7 +206,7 @@ def _detect_container(head: bytes) -> str | None:
 
 
 def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
-    """Raise DataError unless a file without a known container format looks like text."""
+    """Raise DataError unless a file that is not compressed, parquet or Arrow looks like text."""
     problem = next((problem for magic, problem in _UNSUPPORTED_MAGIC.items() if head.startswith(magic)), None)
     if path.name.endswith(_CONTAINER_SUFFIXES):
         raise DataError(

@@ -1,6 +1,7 @@
 """Encode documents into token ids.
 
-A cache of encoded words is used if it gives exactly the same ids; otherwise the `tokenizers` library encodes the text.
+A cache of encoded words (`word_encoder.py`) is used if it gives exactly the same ids as the `tokenizers` library;
+otherwise that library encodes the text.
 """
 
 from __future__ import annotations
@@ -42,9 +43,13 @@ class EncoderSettings:
 
     Attributes:
         text_tokenizer_json: The tokenizer.json for entire texts.
-        boundary: Matches a character after which a text can safely be cut; None if no such position is known.
+        boundary: Matches a character after which a long text can be cut without changing its ids; None if no such
+            position is known.
         word_tokenizer_json: The tokenizer.json for single words; None if word-level encoding is not used.
-        rule: Splits texts into words.
+        rule: Splits texts into words; None if word-level encoding is not used.
+        vocab_size: Number of tokens, including added tokens.
+        eos_id: The id of `eos_token`.
+        eos_token: The token appended to every document.
         name: The tokenizer's name in messages.
     """
 
@@ -61,7 +66,7 @@ class EncoderSettings:
     def from_tokenizer_json(
         cls, settings: Settings, *, vocab_size: int, eos_id: int, eos_token: str, name: str
     ) -> EncoderSettings:
-        """Build the settings from a tokenizer.json that was prepared for plain text."""
+        """Build the settings from a parsed tokenizer.json without template, truncation or padding."""
         rule = build_word_rule(settings)
         return cls(
             text_tokenizer_json=json.dumps(settings),
@@ -95,7 +100,7 @@ class DocumentEncoder:
         """Encode documents, each followed by EOS.
 
         Args:
-            texts: Documents in UTF-8; an empty one gives a lone EOS.
+            texts: Documents in UTF-8; an empty document gives a lone EOS.
         Returns:
             All tokens, uint16 [n], and the position after every document's EOS, [len(texts)].
         Raises:
@@ -117,7 +122,7 @@ class DocumentEncoder:
             raise DataError(
                 f"data.tokenizer={settings.name} produced id {tokens.max()}, but has {settings.vocab_size} entries"
             )
-        parts = np.array_split(tokens, 1 + len(tokens) // MAX_PIECE_LENGTH)  # bounds the size of the mask
+        parts = np.array_split(tokens, 1 + len(tokens) // MAX_PIECE_LENGTH)  # bounds the memory of `==` below
         if sum(np.count_nonzero(part == settings.eos_id) for part in parts) != len(texts):
             raise DataError(
                 f"data.tokenizer={settings.name} produced {settings.eos_token!r} inside a document. "
@@ -130,16 +135,16 @@ class DocumentEncoder:
         word_encoder = self._word_encoder
         if word_encoder is None:
             return self._encode_in_pieces(texts)
-        uncovered = {index: text for index, text in enumerate(texts) if not word_encoder.can_encode([text])}
-        if not uncovered:
+        fallback_texts = {index: text for index, text in enumerate(texts) if not word_encoder.can_encode([text])}
+        if not fallback_texts:
             return word_encoder.encode(texts)
-        ids = word_encoder.encode(["" if index in uncovered else text for index, text in enumerate(texts)])
-        for index, text_ids in zip(uncovered, self._encode_in_pieces(list(uncovered.values())), strict=True):
+        ids = word_encoder.encode(["" if index in fallback_texts else text for index, text in enumerate(texts)])
+        for index, text_ids in zip(fallback_texts, self._encode_in_pieces(list(fallback_texts.values())), strict=True):
             ids[index] = text_ids
         return ids
 
     def needs_forced_cuts(self, text: bytes) -> bool:
-        """Check whether a document has a section that is too long to encode at once and has no safe boundary."""
+        """Check whether a document is so long that it must be cut where this may change its ids."""
         return any(isinstance(piece, ForcedPiece) for piece in self._cut_document(text)[0])
 
     def _cut_document(self, text: bytes) -> tuple[Iterator[str], Callable[[list[str]], list[bytes]]]:

@@ -206,13 +206,13 @@ def _wait_for_oldest(pending: deque[tuple[list[Document], Future[Encoding]]]) ->
 def batch_documents(documents: Iterator[Document]) -> Iterator[list[Document]]:
     """Group documents into batches of about `BATCH_BYTES`; documents are never split."""
     batch: list[Document] = []
-    size = 0
+    batch_bytes = 0
     for document in documents:
         batch.append(document)
-        size += len(document.text)
-        if size >= BATCH_BYTES or len(batch) == BATCH_DOCUMENTS:
+        batch_bytes += len(document.text)
+        if batch_bytes >= BATCH_BYTES or len(batch) == BATCH_DOCUMENTS:
             yield batch
-            batch, size = [], 0
+            batch, batch_bytes = [], 0
     if batch:
         yield batch
 

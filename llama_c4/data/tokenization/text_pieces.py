@@ -23,10 +23,13 @@ WHITESPACE = "\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 """Unicode whitespace, for a character class. Python's own class also includes U+001C to U+001F."""
 
 _BOUNDARY_PATTERN = re.compile("[!-~](?= )")
+# Normalizers that give the same result for the pieces of a text as for the entire text.
 _LOCAL_NORMALIZERS = {
     "BertNormalizer", "Lowercase", "NFC", "NFD", "NFKC", "NFKD", "Nmt", "Precompiled", "StripAccents",
 }  # fmt: skip
+# Pre-tokenizers that split a text into words at spaces.
 _WORD_SPLITTERS = {"BertPreTokenizer", "ByteLevel", "Metaspace", "Whitespace", "WhitespaceSplit"}
+# Pre-tokenizers that only add splits within words, and so can be combined with a word splitter.
 _FINER_SPLITTERS = {"Digits", "Punctuation"}
 
 
@@ -41,8 +44,8 @@ def cut(chunks: Iterable[str], boundary: re.Pattern[str] | None, length: int) ->
 
     Args:
         chunks: The text, in consecutive parts of any size.
-        boundary: Matches the character before a boundary, with one character of lookahead; None if there are none.
-        length: Minimum length of a regular piece other than the last.
+        boundary: Matches the character before a boundary, with one character of lookahead; None if no boundary is safe.
+        length: Minimum number of characters per piece, except for `ForcedPiece`s and the last piece.
     """
     text, limit = "", MAX_PIECE_LENGTH
     for chunk in chunks:
@@ -66,19 +69,20 @@ def cut(chunks: Iterable[str], boundary: re.Pattern[str] | None, length: int) ->
 
 
 def find_boundary_pattern(settings: Mapping[str, Any]) -> re.Pattern[str] | None:
-    """Return a pattern for the character before a safe boundary; None if this tokenizer has no known boundary."""
+    """Return a pattern for the character before a safe boundary, given a parsed tokenizer.json; None if unknown."""
     splitters = _flatten(settings.get("pre_tokenizer"), "pretokenizers")
-    first = next((splitter for splitter in splitters if splitter["type"] not in _FINER_SPLITTERS), None)
-    is_exact = (
-        first is not None
-        and _splits_words(first)
+    first_splitter = next((splitter for splitter in splitters if splitter["type"] not in _FINER_SPLITTERS), None)
+    is_safe = (
+        first_splitter is not None
+        and _splits_words(first_splitter)
         and {splitter["type"] for splitter in splitters} <= _WORD_SPLITTERS | _FINER_SPLITTERS
         and all(
-            _is_local(component, first["type"]) for component in _flatten(settings.get("normalizer"), "normalizers")
+            _is_local(component, first_splitter["type"])
+            for component in _flatten(settings.get("normalizer"), "normalizers")
         )
         and not any(map(_may_span_boundary, settings.get("added_tokens") or []))
     )
-    return _BOUNDARY_PATTERN if is_exact else None
+    return _BOUNDARY_PATTERN if is_safe else None
 
 
 def _flatten(component: Mapping[str, Any] | None, children_key: str) -> list[Mapping[str, Any]]:

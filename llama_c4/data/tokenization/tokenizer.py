@@ -30,7 +30,7 @@ from llama_c4.data.tokenization.tokenizer_json import (
 )
 
 MAX_UNKNOWN_FRACTION = 0.1
-"""Maximum fraction of unknown tokens in a split. English text has a few per thousand, code a few per hundred."""
+"""Maximum fraction of `<unk>` tokens in a split. English text has a few per thousand, code a few per hundred."""
 
 UNUSED_PREFIX = "<unused"
 """Prefix of the filler entries that pad a trained vocabulary to its requested size."""
@@ -44,15 +44,15 @@ class Tokenizer:
         eos_token: The token appended to every document.
         name: The tokenizer's name in messages.
         whole: Use the whole tokenizer, including its added tokens. False reproduces the ids of caches built by older
-            versions, which ignored the added tokens.
+            llama_c4 versions, which ignored the added tokens.
     Attributes:
         data: The tokenizer.json in UTF-8 without a byte-order mark.
         fingerprint: Hex SHA-256 of `data`, which distinguishes tokenizers with the same vocabulary size.
-        vocab_size: V, including added tokens.
+        vocab_size: V, the number of tokens, including added tokens.
         eos_id: The id of `eos_token`.
         num_unused: Number of filler entries; see `train_tokenizer`.
         unknown_id: The id of the unknown token; None if there is none.
-        may_lose_text: Whether characters outside the vocabulary are silently dropped.
+        may_lose_text: True if characters outside the vocabulary are silently dropped.
         is_whole: The value of `whole`, or None if it makes no difference for this tokenizer. If True, non-special added
             tokens are matched in text, and the special pieces of a Unigram model are not.
         encoder: Encodes documents in this process.
@@ -121,7 +121,7 @@ class Tokenizer:
             )
 
     def check_unknown(self, num_unknown: int, *, tokens: int) -> None:
-        """Raise DataError if the fraction of unknown tokens exceeds `MAX_UNKNOWN_FRACTION`."""
+        """Raise DataError if more than `MAX_UNKNOWN_FRACTION` of `tokens`, the total count, are `<unk>`."""
         if num_unknown > MAX_UNKNOWN_FRACTION * tokens:
             raise DataError(
                 f"data.tokenizer={self.name}: {num_unknown / tokens:.0%} of the first {tokens:,} tokens are unknown, "
@@ -146,7 +146,7 @@ def read_tokenizer(path: Path, *, eos_token: str, whole: bool = True) -> Tokeniz
 
 
 def load_cached_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str | None = None) -> Tokenizer:
-    """Load the copy of the tokenizer that is stored in a cache and reproduces its ids.
+    """Load the copy of the tokenizer that is stored in a token cache, set up to give the same ids as in that cache.
 
     Args:
         folder: The cache folder.

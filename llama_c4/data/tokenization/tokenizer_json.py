@@ -51,7 +51,7 @@ def format_unreadable_error(name: str, reason: object) -> str:
 
 
 def read_vocabulary(settings: Settings, name: str) -> dict[str, int]:
-    """Map each token, including added tokens, to its id. Raises DataError unless ids are 0 … V - 1 and fit uint16."""
+    """Map each token, including added tokens, to its id. Raises DataError unless ids count from 0 and fit uint16."""
     entries = settings["model"]["vocab"]  # Unigram lists [piece, score]
     try:
         pieces = entries if isinstance(entries, dict) else {piece: index for index, (piece, _) in enumerate(entries)}
@@ -108,7 +108,7 @@ def list_non_special_tokens(settings: Settings) -> list[dict[str, Any]]:
 
 
 def adapt_for_plain_text(settings: Settings, *, eos_token: str) -> dict[str, Any]:
-    """Remove the template, truncation and padding, and keep special tokens from being matched in text.
+    """Remove the post-processor, truncation and padding, and keep special tokens from being matched in text.
 
     As in SentencePiece, the special pieces of a Unigram model are excluded from segmentation; otherwise text that
     spells a special piece would be encoded as that piece. The EOS is always treated as special.
@@ -129,12 +129,12 @@ def adapt_for_plain_text(settings: Settings, *, eos_token: str) -> dict[str, Any
 
 
 def remove_added_tokens(settings: Settings) -> dict[str, Any]:
-    """Remove the added tokens, template, truncation and padding."""
+    """Remove the added tokens, post-processor, truncation and padding."""
     return {**_remove_post_processing(settings), "added_tokens": []}
 
 
 def adapt_for_transformers(settings: Settings, *, eos_token: str, eos_id: int) -> dict[str, Any]:
-    """Add a template that prefixes every text with EOS, which preceded each document in training."""
+    """Add a post-processor that prefixes every text with EOS, which preceded each document in training."""
     eos = {"SpecialToken": {"id": eos_token, "type_id": 0}}
     first, second = ({"Sequence": {"id": name, "type_id": 0}} for name in "AB")
     template = {

@@ -30,7 +30,7 @@ _WORD_PATTERN = re.compile(
 
 
 def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, None, None]:
-    """Yield the start of a corpus in pieces. Then close `documents`, to free memory before the merges are computed."""
+    """Yield the start of a corpus in pieces. Then close `documents`, to free memory before BPE learns its merges."""
     remaining_bytes, words, word_bytes = SAMPLE_BYTES, set[str](), 0
     with closing(documents):
         for text, _ in documents:

@@ -1,10 +1,10 @@
-"""Tokenize word by word with a cache, which is several times faster than re-encoding every occurrence of `the`.
+"""Tokenize word by word with a cache, which is several times faster than re-encoding every occurrence of a word.
 
 A *word* is a run of whitespace plus the text up to the next whitespace. If no token can span a word boundary, then
 ids(text) = ids(word 1) ids(word 2) …, so the ids of each word can be cached. Two kinds of tokenizer have this property,
 and both are recognized from their JSON:
 
-* SentencePiece BPE (Llama, Mistral): spaces become `▁`, and no piece has a `▁` after another character.
+* SentencePiece BPE (Llama, Mistral): spaces become `▁`, and no token has a `▁` after another character.
 * Byte-level BPE with GPT-2's pattern: every alternative matches either whitespace, or non-whitespace with at most one
   leading space. Its only lookahead, `\\s+(?!\\S)`, inspects the character after the whitespace, in the same word.
 
@@ -47,8 +47,8 @@ class WordRule:
     """The rule that splits a tokenizer's texts into words.
 
     Attributes:
-        normalizes: Whether splitting also normalizes the words, so that the library must not do it again.
-        piece_bytes: Input bytes that each token id stands for, [V]. Used to assign the ids of a batch to its words.
+        normalizes: Whether this module inserts the `▁` characters, so that `tokenizers` must not do it again.
+        piece_bytes: Input bytes per token id, [vocab size]. Used to assign the ids of a batch to its words.
         prefix: The string that the tokenizer prepends to a text.
         always_prefixed: Whether the prefix is added even if the text already starts with it.
         space: The replacement for a space in normalized text.
@@ -184,7 +184,7 @@ def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
             added_token_substrings=_select_minimal_tokens(token.replace(" ", _METASPACE) for token in added),
         )
     if _is_byte_level(settings):
-        composed = settings.get("normalizer") is not None
+        applies_nfc = settings.get("normalizer") is not None
         return WordRule(
             normalizes=False,
             piece_bytes=_count_piece_bytes(model["vocab"], len),
@@ -193,15 +193,15 @@ def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
             space=" ",
             space_class=WHITESPACE,
             added_token_substrings=_select_minimal_tokens(
-                unicodedata.normalize("NFC", token) if composed else token for token in added
+                unicodedata.normalize("NFC", token) if applies_nfc else token for token in added
             ),
-            applies_nfc=composed,
+            applies_nfc=applies_nfc,
         )
     return None
 
 
 def _select_minimal_tokens(tokens: Iterable[str]) -> tuple[str, ...]:
-    """Drop each token that contains another token. A text that has a dropped token also has a remaining one."""
+    """Drop each token that contains another token, because a search for the shorter token finds both."""
     minimal: list[str] = []
     for token in sorted(tokens, key=len):
         if not any(other in token for other in minimal):

@@ -1,8 +1,10 @@
 """Choose the W&B run that a run folder logs to, and store the choice in wandb.json.
 
-Explicit settings take precedence over WANDB_* variables, which take precedence over stored values and defaults. There
-are two exceptions, both for the entity, project and id. WANDB_* variables cannot change them for a resumed run. Under a
-W&B sweep agent, the agent's values override both the settings and the stored values.
+Explicit settings take precedence over WANDB_* variables, which take precedence over the values stored in wandb.json and
+the defaults. There are two exceptions, both for the entity, project and id:
+
+* WANDB_* variables cannot change them for a resumed run.
+* Under a W&B sweep agent, the agent's values override both the settings and the stored values.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class WandbRun:
     """The resolved settings of a W&B run, named as in `wandb.init`.
 
     Attributes:
-        mode: online, offline, or enabled for W&B's own default (online, unless `wandb offline` was run).
+        mode: `online`, `offline`, or `enabled`, which means W&B's default (online, unless `wandb offline` was run).
         name: Display name; None uses the run folder's name.
         parameters: The hyperparameters assigned by the W&B sweep agent.
     """
@@ -86,6 +88,8 @@ def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone
     """Choose the W&B run to log to when a run starts or resumes, or return None if W&B is off. Writes nothing.
 
     Args:
+        settings: The `logging.wandb` config.
+        run_dir: The run folder.
         run_id: The id of the run folder, which is the default W&B id.
         standalone: Whether this is the only run that the command starts. If not, WANDB_RUN_ID is used only as a prefix
             of the id.
@@ -144,14 +148,14 @@ def read_run(run_dir: Path) -> WandbRun | None:
 def load_run(run_dir: Path, *, run_id: str) -> WandbRun | None:
     """Return the W&B run that this folder logged to before, or None.
 
-    Older versions wrote no wandb.json. For their folders, the run is reconstructed from the saved config.
+    Older llama_c4 versions wrote no wandb.json. For their folders, the run is reconstructed from the saved config.
     """
     if (stored := read_run(run_dir)) or not any(run_dir.glob(f"wandb/*run-*-{run_id}")):
         return stored
     saved = load_config(run_dir).logging.wandb
     if saved.mode not in ("online", "offline"):
         return None
-    entity = saved.entity or read_variable("entity")  # older versions let W&B read WANDB_ENTITY
+    entity = saved.entity or read_variable("entity")  # older llama_c4 versions let W&B read WANDB_ENTITY
     return WandbRun(id=run_id, mode=saved.mode, project=saved.project or DEFAULT_PROJECT, entity=entity)
 
 

@@ -64,9 +64,12 @@ class WandbSink:
 
         Args:
             run_dir: The run folder; W&B's files go to its `wandb/` unless WANDB_DIR is set.
+            run: The W&B run to log to.
+            config: The run's config, which is logged to W&B.
             count_records: Returns the run's record count over all attempts, including the record being sent.
             message: Called once with a warning if W&B fails.
-            is_new: Whether no earlier attempt has logged to this W&B run.
+            is_new: True if no earlier attempt has logged to this W&B run.
+            close_seconds: Time that `close` waits for W&B to flush.
         """
         self._run_dir = run_dir
         self._is_new = is_new
@@ -218,9 +221,11 @@ def rebuild_wandb(
     sweep. Settings that the run's config leaves unset come from the environment, then from wandb.json.
 
     Args:
+        run_dir: The run folder.
         mode: online, or offline to write a folder for `wandb sync`.
-        study: Statistics over the runs being rebuilt that share this run's recipe (its config apart from the seeds).
-            Logged as the last record.
+        seconds: Maximum time to wait for the upload.
+        study: Statistics across seeds, over the runs being rebuilt that share this run's configuration. Logged as the
+            last record.
     Returns:
         The id of the W&B run.
     Raises:
@@ -230,7 +235,7 @@ def rebuild_wandb(
     """
     records = read_history(run_dir)
     settings = load_config(run_dir / "config.yaml").logging.wandb
-    if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # older versions saved these as defaults
+    if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # older llama_c4 versions saved these as defaults
         settings = dataclasses.replace(cast("Any", settings), project=None)
     run = apply_settings(read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode), settings)
     run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
@@ -264,9 +269,10 @@ def build_log_item(record: Record, record_number: int) -> dict[str, Any]:
     """Build the subprocess's input for a record: its step and its scalars, named KIND/FIELD.
 
     The step is update + record_number, so it increases with every record. It also exceeds the steps logged by older
-    versions, which used only the update. If the record has no `update` field, W&B assigns the next step.
+    llama_c4 versions, which used only the update. If the record has no `update` field, W&B assigns the next step.
 
     Args:
+        record: The metric record.
         record_number: 1-based index of the record in the run.
     """
     update = record.get("update")

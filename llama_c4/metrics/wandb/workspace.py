@@ -21,7 +21,7 @@ LOSS_UNIT = "nats per target"
 
 @dataclass(frozen=True)
 class Chart:
-    """A line chart over the number of targets (predicted tokens) trained on.
+    """A line chart over the number of tokens trained on.
 
     Attributes:
         unit: Label of the y-axis.
@@ -81,6 +81,8 @@ def save_workspace(
     """Save the workspace as a new view of a project.
 
     Args:
+        entity: The W&B user or team.
+        project: The W&B project.
         name: Name of the view.
         runs: Names of the runs to show; empty shows all runs in the project.
         settings: Dotted keys to compare the runs by; empty uses commonly swept hyperparameters.

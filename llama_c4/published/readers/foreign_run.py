@@ -1,4 +1,4 @@
-"""A run of another program, translated to our names and step conventions."""
+"""A training run that another program wrote, translated to llama_c4's names and step numbering."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ class ForeignRun:
         settings: Dotted key → value. Keys under `run.` are ignored when runs are grouped by configuration.
         records: Rows of metrics.jsonl. `update` counts finished optimizer steps, and `targets` counts the tokens
             trained on so far.
+        state: How the run ended, such as `finished`, or `UNKNOWN_STATE`.
         message: The format's name and other remarks for the report.
         lr: Peak learning rate.
         total_targets: The training budget, in tokens.

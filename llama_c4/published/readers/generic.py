@@ -1,4 +1,4 @@
-"""Read a metrics.jsonl of unknown format by recognizing common key names, and report every assumption made."""
+"""Read another program's metrics.jsonl of unknown format by its common key names, and report every assumption."""
 
 from __future__ import annotations
 
@@ -50,22 +50,22 @@ def read(files: RunFiles) -> ForeignRun:
     records = keep_latest(_read_records(rows, batch_tokens))
     assumptions = ["steps count from 0, and the losses of step t are measured after t updates", batch_assumption]
 
-    budget_key = _find_setting(config, _BUDGET_KEYS) or "steps"
-    budget = config.values.get(budget_key)
-    if type(budget) is int and budget > 0:
-        assumptions.append(f"a validation in the last of `{budget_key}` steps is final")
-        final_step = budget - 1
+    max_steps_key = _find_setting(config, _BUDGET_KEYS) or "steps"
+    max_steps = config.values.get(max_steps_key)
+    if type(max_steps) is int and max_steps > 0:
+        assumptions.append(f"a validation in the last of `{max_steps_key}` steps is final")
+        final_step = max_steps - 1
     else:
         assumptions.append("a validation after the last training step is final (config.json has no `max_steps`)")
-        budget, final_step = None, max((row["update"] for row in records if row["kind"] == "train"), default=0)
+        max_steps, final_step = None, max((row["update"] for row in records if row["kind"] == "train"), default=0)
     validations = [record for record in records if record["kind"] == "validation"]
     if validations and validations[-1]["update"] >= final_step:
         records.append(validations[-1] | {"kind": "final_validation"})
 
-    names = {}
+    setting_names = {}
     for config_key, aliases in (("runtime.seed", ("seed", "random_seed")), ("runtime.data_seed", ("data_seed",))):
         if key := _find_setting(config, aliases):
-            names[key] = config_key
+            setting_names[key] = config_key
             assumptions.append(f"`{key}` is {config_key}")
     dynamics = [
         make_dynamics_record(step, batch_tokens) | row.statistics()
@@ -78,12 +78,12 @@ def read(files: RunFiles) -> ForeignRun:
         files.errors.append(f"{files.metrics[0].source}: expected a `step` and a `train_loss` or `val_loss`")
     lr_key = _find_setting(config, _ALIASES["lr"])
     return ForeignRun(
-        settings=rename_settings(config.values, names, metadata_patterns=_METADATA_PATTERNS),
+        settings=rename_settings(config.values, setting_names, metadata_patterns=_METADATA_PATTERNS),
         records=records,
         state=str(files.read_json(RESULT_FILE).values.get("status") or "").strip() or UNKNOWN_STATE,
         message="unknown format" + (f"; ignored fields: {', '.join(ignored)}" if ignored else ""),
         lr=config.get_number(lr_key) if lr_key else None,
-        total_targets=budget * batch_tokens if budget and batch_tokens else None,
+        total_targets=max_steps * batch_tokens if max_steps and batch_tokens else None,
         dynamics=dynamics,
         assumptions=assumptions if records else (),
     )

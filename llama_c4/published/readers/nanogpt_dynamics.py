@@ -1,7 +1,7 @@
-"""Read the training dynamics of a shawnghu/nanogpt-fullbatch run (`instr/fb_hooks.py`, `posthoc_curvature.py`).
+"""Read the training dynamics (norms, curvature, gradient noise) of a run of github.com/shawnghu/nanogpt-fullbatch.
 
-Step t is measured at the weights after t updates, in the direction of update t + 1. This holds both during training and
-at checkpoints.
+That repository measures them during training (`instr/fb_hooks.py`) and at checkpoints (`posthoc_curvature.py`). In both
+cases, step t is measured at the weights after t updates, in the direction of update t + 1.
 """
 
 from __future__ import annotations
@@ -60,8 +60,10 @@ def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
     translated = {}
     for key, value in statistics.items():
         if match := _SINGULAR_VALUES.fullmatch(key):
-            tensor, bank, summary = match.groups()
-            translated[f"spec/sv/{_TENSOR_NAMES[tensor]}/{_SUMMARY_NAMES.get(summary, summary)}/{bank}"] = value
+            tensor, parameter_group, summary = match.groups()
+            translated[f"spec/sv/{_TENSOR_NAMES[tensor]}/{_SUMMARY_NAMES.get(summary, summary)}/{parameter_group}"] = (
+                value
+            )
         elif key == "cos/grad_update":
             translated["cos/update_descent"] = -value
         else:

@@ -1,6 +1,7 @@
-"""Read runs of github.com/shawnghu/nanogpt-fullbatch (`train_fb.py` at b8f6854, exported by 8189a36).
+"""Read runs of github.com/shawnghu/nanogpt-fullbatch.
 
-Steps count from 0. In the row of step t in metrics.jsonl:
+The format is the one written by its `train_fb.py` at commit b8f6854 and exported with commit 8189a36. Steps count from
+0. In the row of step t in metrics.jsonl:
 
     train_loss              is measured at the weights after t updates
     val_loss, train_eval    are measured after t + 1 updates; step -1 has the initial values
@@ -37,7 +38,7 @@ _ARCHITECTURE = {
     "yarn_short_chain": "1,3,5",
     "yarn_long_chain": "3,7,11",
 }
-"""The `model=speedrun` values of settings that change the forward pass, possibly without changing weight shapes."""
+"""The values that `model=speedrun` assumes. Other values change the forward pass, even if the weights load."""
 _EVALUATION_KINDS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
 
@@ -62,22 +63,22 @@ def read(files: RunFiles) -> ForeignRun:
     """Translate a run. The reported learning rate is the weight matrices' rate, `anvil_lr` · `lr_mul`."""
     config, rows = files.config, files.metrics
     empty = Row({}, "", files.errors)
-    start = next((row for row in reversed(rows) if row.values.get("event") in _ATTEMPT_EVENTS), empty)
-    last = rows[-1] if rows else empty
+    start_row = next((row for row in reversed(rows) if row.values.get("event") in _ATTEMPT_EVENTS), empty)
+    last_row = rows[-1] if rows else empty
     batch_tokens = next(filter(None, (row.get_integer("tokens") for row in rows)), None)
-    steps = config.get_integer("steps") or start.get_integer("steps")
+    steps = config.get_integer("steps") or start_row.get_integer("steps")
     base_lr, peak_ratio = config.get_number("anvil_lr"), config.get_number("lr_mul")
 
-    state = "interrupted" if last.values.get("event") == "stopping" else UNKNOWN_STATE
-    if last.values.get("event") == "end":
-        state = "halted" if last.values.get("halted") else "finished"
+    state = "interrupted" if last_row.values.get("event") == "stopping" else UNKNOWN_STATE
+    if last_row.values.get("event") == "end":
+        state = "halted" if last_row.values.get("halted") else "finished"
     records = keep_latest(_read_records(rows, batch_tokens, base_lr))
     if state == "finished":
         # Every evaluation covers the whole validation set, so the last one is also the final validation.
         final = {"kind": "final_validation", "num_targets": config.get_integer("val_tokens")}
         records += [record | final for record in records if (record["kind"], record["update"]) == ("validation", steps)]
     training = [record for record in records if record["kind"] == "train"]
-    if training and (peak_gib := last.get_number("peak_mem_gb")) is not None:
+    if training and (peak_gib := last_row.get_number("peak_mem_gb")) is not None:
         training[-1]["peak_memory_bytes"] = peak_gib * 2**30
     return ForeignRun(
         settings=_read_settings(files, batch_tokens),
@@ -88,9 +89,9 @@ def read(files: RunFiles) -> ForeignRun:
         total_targets=steps * batch_tokens if steps and batch_tokens else None,
         dynamics=read_dynamics(files, batch_tokens),
         environment={
-            key: str(start.values[key])
+            key: str(start_row.values[key])
             for key in ("torch", "world", "dataset_tokens", "dataset_checksum")
-            if start.values.get(key) is not None
+            if start_row.values.get(key) is not None
         },
     )
 

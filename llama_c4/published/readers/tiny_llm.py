@@ -1,7 +1,8 @@
-"""Read runs of github.com/WangZesen/tiny-llm (`train.py` at abeb722).
+"""Read runs of github.com/WangZesen/tiny-llm, as written by its `train.py` at commit abeb722.
 
-In metrics.jsonl, `event` names the kind of `loss`, `step` counts finished updates and `tokens` is cumulative.
-`training_seconds` covers one logging window. A resumed run appends to the file, so steps can repeat.
+In metrics.jsonl, `event` says whether `loss` is a training or a validation loss, `step` counts finished optimizer
+steps, and `tokens` is cumulative. `training_seconds` covers only the time since the previous training row. A resumed
+run appends to the file, so steps can repeat.
 """
 
 from __future__ import annotations
