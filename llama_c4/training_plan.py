@@ -1,8 +1,8 @@
 """Training plan: divides the token budget into virtual epochs and updates (optimizer steps). Does not import torch.
 
-A *block* is one training sequence of `context_length` (T) targets, the tokens to predict. A *virtual epoch* is an
-interval of the block stream that ends with an evaluation. It is not a pass over the data, and nothing is reset when it
-ends. All arithmetic uses exact fractions of the decimal values in the config.
+In identifiers, a *block* is one training sequence of `context_length` (T) tokens, and *targets* is a count of training
+tokens. A *virtual epoch* is a stretch of training that ends with an evaluation. It is not a pass over the data, and
+nothing is reset when it ends. All arithmetic uses exact fractions of the decimal values in the config.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_EPOCHS = 1_000_000
 
 @dataclass(frozen=True)
 class Update:
-    """One optimizer update: blocks [first_block, end_block) of the stream."""
+    """One optimizer update: the sequences [first_block, end_block) of the data stream."""
 
     index: int
     """Zero-based index, equal to the number of updates completed before this update."""
@@ -41,7 +41,7 @@ class Update:
 
     @property
     def targets(self) -> int:
-        """Number of prediction targets in this update."""
+        """Number of tokens in this update."""
         return self.num_blocks * self.context_length
 
     @property
@@ -50,7 +50,7 @@ class Update:
 
     @property
     def end_targets(self) -> int:
-        """Total targets consumed after this update. The learning-rate schedule is evaluated at this position."""
+        """Total tokens consumed after this update. The learning-rate schedule is evaluated at this position."""
         return self.end_block * self.context_length
 
 
@@ -63,11 +63,11 @@ class Progress:
     micro_step: int = 0
     """Number of completed micro-steps in the current update."""
     sequences: int = 0
-    """Total blocks consumed. This is the position in the data stream, even mid-update."""
+    """Total sequences consumed. This is the position in the data stream, even mid-update."""
     observed: int = 0
-    """Number of the last update whose probes (callbacks such as validation) have finished.
+    """Number of the last update whose callbacks, such as validation, have finished.
 
-    It is one less than `update` while the probes run, or if they were interrupted.
+    It is one less than `update` while the callbacks run, or if they were interrupted.
     """
 
     def advance(self, sequences: int) -> None:
@@ -101,11 +101,11 @@ class TrainingPlan:
     """The sequence of updates in a run. Updates are computed on demand."""
 
     context_length: int
-    """Targets per block, T."""
+    """Tokens per sequence, T."""
     batch_blocks: int
-    """Blocks per full-size update."""
+    """Sequences per full-size update."""
     boundaries: tuple[int, ...]
-    """Cumulative number of blocks at the end of each virtual epoch, in increasing order."""
+    """Cumulative number of sequences at the end of each virtual epoch, in increasing order."""
     _last_updates: tuple[int, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -122,7 +122,7 @@ class TrainingPlan:
 
     @property
     def total_targets(self) -> int:
-        """The token budget after rounding, in prediction targets."""
+        """The token budget after rounding."""
         return self.total_blocks * self.context_length
 
     @property
@@ -141,16 +141,16 @@ class TrainingPlan:
         """
         if not 0 <= index < self.num_updates:
             raise IndexError(f"update {index} is out of range (0 to {self.num_updates - 1})")
-        epoch = bisect_right(self._last_updates, index)
-        epoch_start = self.boundaries[epoch - 1] if epoch else 0
-        updates_before = self._last_updates[epoch - 1] if epoch else 0
-        first = epoch_start + (index - updates_before) * self.batch_blocks
+        epoch_index = bisect_right(self._last_updates, index)
+        epoch_start = self.boundaries[epoch_index - 1] if epoch_index else 0
+        updates_before = self._last_updates[epoch_index - 1] if epoch_index else 0
+        first_block = epoch_start + (index - updates_before) * self.batch_blocks
         return Update(
             index=index,
-            first_block=first,
-            num_blocks=min(self.batch_blocks, self.boundaries[epoch] - first),
-            epoch=epoch + 1,
-            ends_epoch=index + 1 == self._last_updates[epoch],
+            first_block=first_block,
+            num_blocks=min(self.batch_blocks, self.boundaries[epoch_index] - first_block),
+            epoch=epoch_index + 1,
+            ends_epoch=index + 1 == self._last_updates[epoch_index],
             context_length=self.context_length,
         )
 
@@ -185,29 +185,30 @@ def build_plan(
 ) -> TrainingPlan:
     """Build the plan of a run.
 
-    With `epoch_boundary=exact`, epoch k ends after min(ceil(k·epoch/T), ceil(total/T)) blocks. With `whole_updates`, it
+    Let `total`, `epoch` and `batch` be the budget, the epoch length and the batch size in tokens. With
+    `epoch_boundary=exact`, epoch k ends after min(ceil(k·epoch/T), ceil(total/T)) sequences. With `whole_updates`, it
     ends after floor(k·epoch/batch + 1/2) updates.
 
     Args:
         num_parameters: Number of unique parameters of one model, regardless of the number of workers.
-        context_length: Targets per block, T.
-        num_workers: Number of simulated decentralized workers. Every epoch's block count must be a multiple of it.
+        context_length: Tokens per sequence, T.
+        num_workers: Number of simulated decentralized workers. Every epoch's sequence count must be a multiple of it.
 
     Raises:
         ConfigError: Budget, epoch length, batch size and number of workers are inconsistent.
     """
     batch_tokens = training.batch_tokens
-    total = _resolve_budget(
+    total_tokens = _resolve_budget(
         training.total_tokens, training.total_updates, training.tokens_per_parameter, batch_tokens, num_parameters
     )
-    epoch = _resolve_budget(
+    epoch_tokens = _resolve_budget(
         training.epoch_tokens, training.epoch_updates, training.epoch_tokens_per_parameter, batch_tokens, num_parameters
     )
     batch_blocks = _count_batch_blocks(training.batch_tokens, context_length, num_workers)
     if training.epoch_boundary == "exact":
-        boundaries = _compute_exact_boundaries(total, epoch, context_length, num_workers)
+        boundaries = _compute_exact_boundaries(total_tokens, epoch_tokens, context_length, num_workers)
     else:
-        updates = _compute_update_boundaries(total, epoch, training.batch_tokens)
+        updates = _compute_update_boundaries(total_tokens, epoch_tokens, training.batch_tokens)
         boundaries = tuple(batch_blocks * count for count in updates)
     return TrainingPlan(context_length=context_length, batch_blocks=batch_blocks, boundaries=boundaries)
 
@@ -215,7 +216,7 @@ def build_plan(
 def _resolve_budget(
     tokens: int | None, updates: int | None, per_parameter: float | None, batch_tokens: int, num_parameters: int
 ) -> Fraction:
-    """Convert a budget to an unrounded number of targets. Floats are read as decimals, so 0.1 is exactly 1/10."""
+    """Convert a budget to an unrounded number of tokens. Floats are read as decimals, so 0.1 is exactly 1/10."""
     if tokens is not None:
         return Fraction(tokens)
     if updates is not None:
@@ -224,19 +225,19 @@ def _resolve_budget(
 
 
 def _count_batch_blocks(batch_tokens: int, context_length: int, num_workers: int) -> int:
-    blocks, remainder = divmod(batch_tokens, context_length)
+    sequences, remainder = divmod(batch_tokens, context_length)
     if remainder:
         nearest = max(1, round(batch_tokens / context_length)) * context_length
         raise ConfigError(
             f"training.batch_tokens={batch_tokens}: must be a multiple of model.context_length={context_length}. "
             f"Set training.batch_tokens={nearest}."
         )
-    if blocks % num_workers:
+    if sequences % num_workers:
         raise ConfigError(
-            f"training.batch_tokens={batch_tokens}: {blocks} sequences cannot be split evenly among {num_workers} "
-            f"workers. Set training.batch_tokens={-(-blocks // num_workers) * num_workers * context_length}."
+            f"training.batch_tokens={batch_tokens}: {sequences} sequences cannot be split evenly among {num_workers} "
+            f"workers. Set training.batch_tokens={-(-sequences // num_workers) * num_workers * context_length}."
         )
-    return blocks
+    return sequences
 
 
 def _compute_exact_boundaries(

@@ -16,7 +16,7 @@ from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 STANDARD_ERRORS = 5
 """Significance threshold. Without a leak, one evaluation in three million falls this far below the entropy."""
 ROUNDING_TOLERANCE = 1e-6
-"""Allowance for floating-point error, in nats per target."""
+"""Allowance for floating-point error, in nats per token."""
 
 
 def check_entropy_floor(
@@ -37,12 +37,12 @@ def check_entropy_floor(
     Args:
         model: Maps tokens to logits [B, T, V].
         batches: This rank's share of the evaluated data. Keep batches small, since the full logits are materialized.
-        loss: Mean loss, in nats per target (predicted token).
+        loss: Mean loss, in nats per token.
         floor: Entropy rate of the source, in nats per token.
         context: Text to insert after "loss" in the error message.
         ranks: The data-parallel group whose statistics are all-reduced.
     """
-    moments = torch.zeros(2, dtype=torch.float64)  # target count, sum of squared deviations from the mean
+    moments = torch.zeros(2, dtype=torch.float64)  # token count, sum of squared deviations from the mean
     for batch in batches:
         losses = _target_losses(model, batch)
         moments += torch.stack((torch.tensor(float(len(losses))), (losses - loss).square().sum()))
@@ -60,7 +60,7 @@ def check_entropy_floor(
 
 
 def _target_losses(model: nn.Module, batch: Batch) -> torch.Tensor:
-    """Compute the losses of all non-ignored targets, float64 [n] on CPU."""
+    """Compute the losses of all tokens with non-ignored labels, float64 [n] on CPU."""
     logits = model(batch.tokens).flatten(0, 1)  # [B, T, V] → [B·T, V]
     targets = batch.targets.flatten()
     losses = cross_entropy(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets, reduction="none")

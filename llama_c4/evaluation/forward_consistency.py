@@ -27,8 +27,9 @@ class ForwardPasses:
     """Runs the three forward passes on one micro-batch of a split.
 
     Args:
-        indices: Blocks (sequences of T tokens) to use. They are repeated if needed to fill a micro-batch.
-        micro_batch_shape: [B, T] of a full micro-batch.
+        split: The tokenized data to read from.
+        indices: Indices of the sequences to use. They are repeated if needed to fill a micro-batch.
+        micro_batch_shape: (sequences, sequence length) of a full micro-batch.
     """
 
     def __init__(
@@ -40,7 +41,7 @@ class ForwardPasses:
         self._compiled: tuple[nn.Module, LossFunction] | None = None
 
     def compute_losses(self, model: nn.Module) -> dict[str, float]:
-        """Return the mean loss of each pass in nats per target, leaving the model and RNG state unchanged."""
+        """Return the mean loss of each pass in nats per token, leaving the model and RNG state unchanged."""
         if self._batch is None:
             self._batch = read_blocks(
                 self._split, self._indices, context_length=self._shape[1], device=self._runtime.device

@@ -1,7 +1,7 @@
-"""Probes (callbacks) that evaluate the model at the end of each virtual epoch, and the final validation record.
+"""Callbacks ("probes") that evaluate the model at the end of each virtual epoch, and the final validation record.
 
-A virtual epoch is a fixed number of training tokens, which serves as the evaluation interval. A packed run simulates
-decentralized training, so it has several workers, each with a separate model.
+A virtual epoch is a fixed number of training tokens, which serves as the evaluation interval. A record is one row of
+logged metrics. A run that simulates decentralized training has several workers, each with a separate model.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ class _Engine(Protocol):
         """Return the model to evaluate."""
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield (index, model) for each packed worker that has not diverged."""
+        """Yield (index, model) for each worker that has not diverged."""
 
 
 @dataclass(frozen=True)
 class ValidationScope:
-    """Which models to validate in a packed run. Single-model runs use the defaults.
+    """Which models to validate in a run with several workers. Single-model runs use the defaults.
 
     Attributes:
         mean_model: If True, report the loss of the averaged model. Otherwise report the average of the workers' losses.
@@ -47,7 +47,7 @@ class ValidationScope:
 
 
 class EpochEndProbe:
-    """Base class for probes that run at the end of every virtual epoch. Subclasses implement `measure`."""
+    """Base class for callbacks that run at the end of every virtual epoch. Subclasses implement `measure`."""
 
     def should_measure(self, update: Update) -> bool:
         """Return whether the update ends a virtual epoch."""
@@ -55,11 +55,11 @@ class EpochEndProbe:
 
 
 class SubsetProbe(EpochEndProbe):
-    """Computes the validation loss on the fixed subset.
+    """Computes the validation loss on a fixed subset of the validation split.
 
     Args:
-        plan: Provides the epoch and the target count of each update.
-        models: Which models of a packed run to validate.
+        plan: Provides the epoch and the cumulative token count of each update.
+        models: Which models to validate if the run has several workers.
     """
 
     def __init__(self, validator: Validator, plan: TrainingPlan, models: ValidationScope = ValidationScope()) -> None:
@@ -110,7 +110,7 @@ class ForwardConsistencyProbe(EpochEndProbe):
     """Compares the losses of the training and evaluation forward passes.
 
     Args:
-        tolerance: Differences above this many nats per target trigger a warning.
+        tolerance: Differences above this many nats per token trigger a warning.
         log: Receives the warning.
     """
 
@@ -151,7 +151,7 @@ def run_final_validation(
     """Validate the current weights on the full split.
 
     Returns:
-        A record with scope `full`, and `ValidationResult.sums` (the loss sum and target count of each batch). The sums
+        A record with scope `full`, and `ValidationResult.sums` (the loss sum and token count of each batch). The sums
         are None if the reported loss is an average over workers.
     """
     header = {"kind": "final_validation", "scope": "full", **_position_fields(plan, progress)}

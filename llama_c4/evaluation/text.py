@@ -39,7 +39,11 @@ def compute_text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, 
     tokens = torch.tensor([tokenizer.eos_id, *tokenizer.encode(text)], device=runtime.device)
     if len(tokens) < 2:
         raise DataError("cannot compute the loss of an empty text. Pass at least one token.")
-    blocks = [ids.unsqueeze(0).split(model.config.context_length, dim=1) for ids in (tokens[:-1], tokens[1:])]
+    inputs_and_targets = [
+        ids.unsqueeze(0).split(model.config.context_length, dim=1) for ids in (tokens[:-1], tokens[1:])
+    ]
     with preserve_state(model), runtime.autocast():
-        total = sum(float(model.loss_sum(inputs, targets)) for inputs, targets in zip(*blocks, strict=True))
-    return total / (len(tokens) - 1)
+        loss_sum = sum(
+            float(model.loss_sum(inputs, targets)) for inputs, targets in zip(*inputs_and_targets, strict=True)
+        )
+    return loss_sum / (len(tokens) - 1)

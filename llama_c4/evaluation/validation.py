@@ -1,6 +1,6 @@
-"""Validation loss over blocks of a split, computed without side effects on the model or the process.
+"""Validation loss over sequences of a split, computed without side effects on the model or the process.
 
-A block is a sequence of `context_length` targets (tokens to predict).
+In identifiers, a block is a sequence of `context_length` tokens, and `num_targets` counts the tokens to predict.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ class ValidationResult:
     """The result of a validation.
 
     Attributes:
-        loss: Mean loss, in nats per target.
-        num_targets: Number of non-ignored targets.
-        num_blocks: Number of blocks, including a padded final block.
+        loss: Mean loss, in nats per token.
+        num_targets: Number of tokens with non-ignored labels.
+        num_blocks: Number of sequences, including a padded final sequence.
         perplexity: exp(loss), or infinity on overflow.
         bits_per_byte: See the function `bits_per_byte`. None if the source has no text.
-        sums: Loss sum and target count of each batch, in block order, float64 [2, batches].
+        sums: Loss sum and token count of each batch, in reading order, float64 [2, batches].
     """
 
     loss: float
@@ -50,19 +50,19 @@ class ValidationResult:
 
 
 def choose_subset(num_full_blocks: int, *, subset_blocks: int, seed: int) -> np.ndarray:
-    """Sample min(subset_blocks, num_full_blocks) distinct blocks with `default_rng(seed)`, as sorted int64."""
+    """Sample min(subset_blocks, num_full_blocks) distinct sequence indices from the seed, as sorted int64."""
     chosen = np.random.default_rng(seed).choice(num_full_blocks, min(subset_blocks, num_full_blocks), replace=False)
     return np.sort(chosen)
 
 
 def choose_midpoint_blocks(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
-    """Divide the blocks into min(sample_blocks, num_blocks) equal intervals and return their midpoints, as int64."""
+    """Divide range(num_blocks) into at most `sample_blocks` equal intervals and return their midpoints, as int64."""
     count = min(sample_blocks, num_blocks)
     return (2 * np.arange(count) + 1) * num_blocks // (2 * count)
 
 
 def select_rank_blocks(indices: Sequence[int] | np.ndarray, *, batch_size: int, runtime: Runtime) -> np.ndarray:
-    """Return the blocks that this rank evaluates. Batches are assigned to ranks round-robin."""
+    """Return the indices of the sequences that this rank evaluates. Batches are assigned to ranks round-robin."""
     batch_indices = np.arange(len(indices)) // batch_size
     return np.asarray(indices)[batch_indices % runtime.ranks.size == runtime.ranks.rank]
 
@@ -80,16 +80,17 @@ def evaluate_blocks(
     update: int | None = None,
     stop_requested: Callable[[], bool] = lambda: False,
 ) -> ValidationResult:
-    """Evaluate the given blocks of a split. See `evaluate_batches` for details and errors.
+    """Evaluate the given sequences of a split. See `evaluate_batches` for details and errors.
 
     Args:
-        model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over targets.
-        indices: Block indices in reading order. The index after the last full block selects the remaining tokens,
-            padded to a block.
-        context_length: Targets per block.
-        batch_size: Blocks per forward pass. The last batch may be smaller.
+        model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over tokens.
+        indices: Sequence indices in reading order. The index after the last full sequence selects the remaining
+            tokens, padded to full length.
+        context_length: Tokens per sequence.
+        batch_size: Sequences per forward pass. The last batch may be smaller.
         loss_fn: Compiled replacement for `model.loss_sum`, used for full batches.
-        entropy_floor: Entropy rate of the source in nats per token, if known.
+        entropy_floor: Entropy rate of the data source in nats per token, if known.
+        update: Number of completed updates, for error messages.
     """
 
     rank_indices = select_rank_blocks(indices, batch_size=batch_size, runtime=runtime)
@@ -127,16 +128,21 @@ def evaluate_batches(
     update: int | None,
     stop_requested: Callable[[], bool] = lambda: False,
 ) -> ValidationResult:
-    """Compute the mean loss over all targets of all ranks, summing in float64 and dividing once.
+    """Compute the mean loss over all tokens of all ranks, summing in float64 and dividing once.
 
     The sums are copied to the host once, at the end. Train/eval mode, RNG state, weights and gradients are unchanged,
     even if evaluation is interrupted.
 
     Args:
+        batches: Maps a batch size to this rank's batches.
+        num_blocks: Number of sequences, over all ranks.
+        loss_fn: Compiled replacement for `model.loss_sum`, used for full batches.
+        entropy_floor: Entropy rate of the data source in nats per token, if known.
+        update: Number of completed updates, for error messages.
         stop_requested: Polled before every batch, equally often on all ranks.
 
     Raises:
-        DataError: There are no blocks or targets to evaluate.
+        DataError: There are no tokens to evaluate.
         TrainingError: The loss is not finite, or is so far below the entropy floor that labels must have leaked (see
             `check_entropy_floor`).
     """
@@ -150,15 +156,15 @@ def evaluate_batches(
                 raise Stopped
             batch = next(rank_batches, None)
             if batch is not None:  # in the last step, only some ranks may have a batch
-                batch_loss = loss_fn if loss_fn and len(batch.tokens) == batch_size else model.loss_sum
-                sums[0, step * world_size + rank] = batch_loss(batch.tokens, batch.targets)  # type: ignore[operator]
+                batch_loss_fn = loss_fn if loss_fn and len(batch.tokens) == batch_size else model.loss_sum
+                sums[0, step * world_size + rank] = batch_loss_fn(batch.tokens, batch.targets)  # type: ignore[operator]
                 sums[1, step * world_size + rank] = batch.num_targets
         runtime.ranks.all_reduce([sums])
         batch_sums = sums.cpu().numpy()
-        total, num_targets = batch_sums.cumsum(axis=1)[:, -1].tolist() if num_steps else (0.0, 0.0)
+        loss_sum, num_targets = batch_sums.cumsum(axis=1)[:, -1].tolist() if num_steps else (0.0, 0.0)
         if not num_targets:
             raise DataError(f"the {split.name} split has no sequence to evaluate ({split.num_tokens} tokens)")
-        loss = total / num_targets
+        loss = loss_sum / num_targets
         if not math.isfinite(loss):
             raise DivergedError(f"the {split.name} loss{_format_after_update(update)} is not finite ({loss:g})")
         if entropy_floor is not None and loss < entropy_floor:
@@ -181,7 +187,7 @@ def evaluate_batches(
 
 
 def bits_per_byte(loss: float, split: TokenSplit) -> float | None:
-    """Convert a loss in nats per target to bits per byte of UTF-8 text: loss · num_tokens / (ln 2 · text_bytes).
+    """Convert a loss in nats per token to bits per byte of UTF-8 text: loss · num_tokens / (ln 2 · text_bytes).
 
     Byte counts are known only for the whole split, so its average bytes per token is also used for subsets. Each
     document's EOS counts as a token with no bytes.

@@ -31,23 +31,24 @@ from llama_c4.runtime.device_and_precision import Runtime
 class Validator:
     """Evaluates models on the splits of one token cache (a tokenized dataset).
 
-    Data is read in blocks: sequences of `context_length` targets (tokens to predict). There are three evaluation sets:
+    Data is read in sequences of `context_length` tokens, which identifiers call blocks. There are three evaluation
+    sets, configured by `config`:
 
-    * The validation subset has up to `subset_blocks` full blocks (see `choose_subset`). It is read in one sequential
+    * The validation subset has up to `subset_blocks` full sequences (see `choose_subset`). It is read in one sequential
       scan on first use and kept in memory as uint16.
-    * The full validation split, including its padded final block, is read again on every use.
+    * The full validation split, including its padded final sequence, is read again on every use.
     * The training sample is spread evenly over the first `sampled_train_tokens` training tokens. It has `sample_blocks`
-      blocks, or `subset_blocks` if that is not set.
+      sequences, or `subset_blocks` if that is not set.
 
     With torch.compile, batches of the configured size run compiled, and smaller batches run eagerly.
 
     Args:
         cache: Provides the splits and the entropy floor, a lower bound on the loss that is used to detect label leaks.
-        context_length: Targets per training block. `config.context_length` overrides it for validation.
+        context_length: Tokens per training sequence. `config.context_length` overrides it for validation.
         stop_requested: Polled before every batch. If it returns True, `Stopped` is raised.
 
     Raises:
-        DataError: The validation split is shorter than one block, or the training split is shorter than
+        DataError: The validation split is shorter than one sequence, or the training split is shorter than
             `sampled_train_tokens`.
     """
 
@@ -61,8 +62,8 @@ class Validator:
         stop_requested: Callable[[], bool] = lambda: False,
     ) -> None:
         split, self.context_length = cache.validation, config.context_length or context_length
-        full_blocks = split.num_blocks(self.context_length)
-        if not full_blocks:
+        num_full_sequences = split.num_blocks(self.context_length)
+        if not num_full_sequences:
             key = "model.context_length" if config.context_length is None else "evaluation.context_length"
             raise DataError(
                 f"{cache.path}: the validation split has {split.num_tokens} tokens, but one sequence needs "
@@ -70,7 +71,9 @@ class Validator:
                 f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
             )
         self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
-        self.subset_indices = choose_subset(full_blocks, subset_blocks=config.subset_blocks, seed=config.subset_seed)
+        self.subset_indices = choose_subset(
+            num_full_sequences, subset_blocks=config.subset_blocks, seed=config.subset_seed
+        )
         self._stop_requested = stop_requested
         self._subset_blocks: InMemoryBlocks | None = None
         sampled_tokens = config.sampled_train_tokens
@@ -100,20 +103,20 @@ class Validator:
         return self._evaluate(model, self._cache.train, self._sample_blocks, len(self._sample_indices), None, update)
 
     def _load_blocks(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemoryBlocks:
-        """Read this rank's share of the blocks into memory."""
+        """Read this rank's share of the sequences into memory."""
         rank_indices = select_rank_blocks(indices, batch_size=self._config.batch_size, runtime=self._runtime)
         return InMemoryBlocks(split, rank_indices, context_length=context_length)
 
-    def _choose_sample(self, tokens: int) -> np.ndarray:
-        length, sample_blocks = self._train_context_length, self._config.sample_blocks
-        if tokens // length > self._cache.train.num_blocks(length):
+    def _choose_sample(self, num_tokens: int) -> np.ndarray:
+        context_length, sample_blocks = self._train_context_length, self._config.sample_blocks
+        if num_tokens // context_length > self._cache.train.num_blocks(context_length):
             raise DataError(
-                f"evaluation.sampled_train_tokens={tokens}: exceeds the {self._cache.train.num_tokens} training "
+                f"evaluation.sampled_train_tokens={num_tokens}: exceeds the {self._cache.train.num_tokens} training "
                 f"tokens in {self._cache.path}. Lower it, or prepare more data."
             )
         if sample_blocks is None:
-            return choose_midpoint_blocks(tokens // length, sample_blocks=self._config.subset_blocks)
-        return select_evenly_spaced_blocks(tokens // length, max_blocks=sample_blocks)
+            return choose_midpoint_blocks(num_tokens // context_length, sample_blocks=self._config.subset_blocks)
+        return select_evenly_spaced_blocks(num_tokens // context_length, max_blocks=sample_blocks)
 
     def _evaluate(
         self,
@@ -121,7 +124,7 @@ class Validator:
         split: TokenSplit,
         blocks: InMemoryBlocks,
         num_blocks: int,
-        floor: float | None,
+        entropy_floor: float | None,
         update: int | None,
     ) -> ValidationResult:
         return evaluate_batches(
@@ -132,7 +135,7 @@ class Validator:
             batch_size=self._config.batch_size,
             runtime=self._runtime,
             loss_fn=self._get_loss_fn(model, blocks.context_length),
-            entropy_floor=floor,
+            entropy_floor=entropy_floor,
             update=update,
             stop_requested=self._stop_requested,
         )

@@ -45,7 +45,7 @@ MASK_BYTES = {"float64": 8, "float32": 4, "bfloat16": 2}
 ACCUMULATOR_BYTES = {"float32": 4, "compensated": 8, "float64": 8, "int64": 8}
 """Bytes per parameter for each value of `trainer.accumulator`."""
 LANCZOS_VECTORS, DENSITY_VECTORS = 41, 16
-"""Number of Lanczos vectors stored by an eigenvalue estimate during training, and by a spectral density estimate."""
+"""Lanczos vectors stored to estimate the top Hessian eigenvalue, and the Hessian's spectral density, in training."""
 DYNAMICS_COPIES = {
     **dict.fromkeys(("gradients", "updates", "token_losses"), 5),
     "singular_values": 6,
@@ -65,9 +65,9 @@ def num_parameters(config: ModelConfig) -> int:
     """
     if isinstance(config, SpeedrunConfig):
         return speedrun_layout.num_parameters(config)
-    hidden, intermediate = config.hidden_size, config.intermediate_size
-    per_layer = 4 * hidden**2 + 3 * hidden * intermediate + 2 * hidden
-    return config.vocab_size * hidden + config.num_layers * per_layer + hidden
+    hidden_size, intermediate_size = config.hidden_size, config.intermediate_size
+    per_layer = 4 * hidden_size**2 + 3 * hidden_size * intermediate_size + 2 * hidden_size
+    return config.vocab_size * hidden_size + config.num_layers * per_layer + hidden_size
 
 
 def num_non_embedding_parameters(config: ModelConfig) -> int:
@@ -78,11 +78,12 @@ def num_non_embedding_parameters(config: ModelConfig) -> int:
 
 
 def flops_per_target(config: ModelConfig) -> int:
-    """Compute the FLOPs of the forward and backward pass per target (predicted token), 6P + 12·L·T·C.
+    """Compute the FLOPs of the forward and backward pass per token, 6P + 12·L·T·C.
 
     A multiply-add is 2 FLOPs, and each forward matmul has two more in backward. As is usual for MFU, the attention term
-    counts all T positions, not only the causal half. The 20m preset needs 154 MFLOPs. For the speedrun model, the count
-    is 6 FLOPs for each weight that a token is multiplied with, plus the cost of attending to a full sliding window.
+    counts all T positions, not only the causal half. `model=20m` needs 154 MFLOPs per token. For the speedrun model,
+    the count is 6 FLOPs for each weight that a token is multiplied with, plus the cost of attending to a full sliding
+    window.
     """
     if isinstance(config, SpeedrunConfig):
         return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
@@ -135,8 +136,8 @@ def estimate_memory_bytes(
     Args:
         device_type: "cpu" or "cuda". Determines the chunk size of the loss.
         compiled: True under torch.compile. Affects only the GPU estimate.
-        num_workers: Number of packed workers (simulated decentralized training), each with `micro_batch_size`
-            sequences. With several workers, evaluating their average needs one more copy of the weights.
+        num_workers: Number of model replicas in simulated decentralized training, each with `micro_batch_size`
+            sequences. With several workers, evaluating their averaged model needs one more copy of the weights.
         batch_workers: True if all workers share a forward pass, so that their activations and output head gradients
             exist simultaneously.
         recompute: True with activation checkpointing.
@@ -144,20 +145,22 @@ def estimate_memory_bytes(
     mode: ExecutionMode = "cpu" if device_type == "cpu" else "compiled" if compiled else "cuda"
     element_bytes = 8 if precision == "float64" else 4
     concurrent_workers = num_workers if batch_workers else 1
-    tokens, parameters = concurrent_workers * micro_batch_size * config.context_length, num_parameters(config)
-    embeddings = parameters - num_non_embedding_parameters(config)
-    persistent_bytes = element_bytes * (4 * num_workers * parameters + concurrent_workers * embeddings)
+    num_tokens, param_count = concurrent_workers * micro_batch_size * config.context_length, num_parameters(config)
+    embedding_param_count = param_count - num_non_embedding_parameters(config)
+    persistent_bytes = element_bytes * (4 * num_workers * param_count + concurrent_workers * embedding_param_count)
     if precision == "bfloat16":
-        persistent_bytes += 2 * concurrent_workers * parameters
+        persistent_bytes += 2 * concurrent_workers * param_count
     if num_workers > 1:
-        persistent_bytes += element_bytes * parameters
-    rows = tokens if loss == "plain" else min(tokens, CHUNK_ROWS[device_type])
+        persistent_bytes += element_bytes * param_count
+    logit_rows = num_tokens if loss == "plain" else min(num_tokens, CHUNK_ROWS[device_type])
     logit_bytes = (
-        rows * config.vocab_size * (PLAIN_LOGIT_BYTES[mode] if loss == "plain" else CHUNKED_LOGIT_BYTES)[precision]
+        logit_rows
+        * config.vocab_size
+        * (PLAIN_LOGIT_BYTES[mode] if loss == "plain" else CHUNKED_LOGIT_BYTES)[precision]
     )
     if loss == "chunked" and precision == "bfloat16" and mode != "compiled":
-        logit_bytes += min(rows, SOFTMAX_ROWS[device_type]) * config.vocab_size * 4
-    activation_bytes = int(tokens * _activation_bytes_per_token(config, precision, mode, recompute=recompute))
+        logit_bytes += min(logit_rows, SOFTMAX_ROWS[device_type]) * config.vocab_size * 4
+    activation_bytes = int(num_tokens * _activation_bytes_per_token(config, precision, mode, recompute=recompute))
     return persistent_bytes + activation_bytes + logit_bytes + (0 if mode == "cpu" else CUBLAS_BYTES)
 
 
@@ -178,7 +181,7 @@ def estimate_evaluation_bytes(
     mode. They also apply to compiled runs, which evaluate an incomplete last batch eagerly.
     """
     param_bytes, activation_bytes = 8 if precision == "float64" else 4, SAVED_BYTES[precision]
-    residual_bytes, intermediate_bytes, tokens = (
+    residual_bytes, intermediate_bytes, num_tokens = (
         param_bytes * config.hidden_size,
         activation_bytes * config.intermediate_size,
         batch_size * context_length,
@@ -190,14 +193,16 @@ def estimate_evaluation_bytes(
             * (19 * residual_bytes + 4 * intermediate_bytes)
         )
     else:
-        layer_bytes = tokens * (2.5 * residual_bytes + 3 * intermediate_bytes)
-    bfloat16_copy = activation_bytes if precision == "bfloat16" else 0
+        layer_bytes = num_tokens * (2.5 * residual_bytes + 3 * intermediate_bytes)
+    bfloat16_copy_bytes = activation_bytes if precision == "bfloat16" else 0
     if loss == "plain":
-        logit_bytes = tokens * config.vocab_size * (2 * param_bytes + bfloat16_copy)
+        logit_bytes = num_tokens * config.vocab_size * (2 * param_bytes + bfloat16_copy_bytes)
     else:
-        logit_bytes = min(tokens, CHUNK_ROWS[device_type]) * config.vocab_size * (param_bytes + bfloat16_copy)
+        logit_bytes = min(num_tokens, CHUNK_ROWS[device_type]) * config.vocab_size * (param_bytes + bfloat16_copy_bytes)
     return int(
-        4 * param_bytes * num_workers * num_parameters(config) + tokens * residual_bytes + max(layer_bytes, logit_bytes)
+        4 * param_bytes * num_workers * num_parameters(config)
+        + num_tokens * residual_bytes
+        + max(layer_bytes, logit_bytes)
     )
 
 
@@ -210,10 +215,12 @@ def _activation_bytes_per_token(
             config, is_bfloat16=precision == "bfloat16", recompute=recompute
         )
         return num_values * (8 if precision == "float64" else 4)
-    hidden = config.hidden_size
-    layers, per_layer = config.num_layers, SAVED_VECTORS[mode] * hidden + 3 * config.intermediate_size
-    saved_values = 3 * hidden + (per_layer + layers * hidden if recompute else layers * per_layer)
-    mask_bytes = 0 if config.document_end is None else layers * config.context_length * MASK_BYTES[precision]
+    hidden_size = config.hidden_size
+    num_layers, values_per_layer = config.num_layers, SAVED_VECTORS[mode] * hidden_size + 3 * config.intermediate_size
+    saved_values = 3 * hidden_size + (
+        values_per_layer + num_layers * hidden_size if recompute else num_layers * values_per_layer
+    )
+    mask_bytes = 0 if config.document_end is None else num_layers * config.context_length * MASK_BYTES[precision]
     is_cpu_bfloat16 = mode == "cpu" and precision == "bfloat16"
     return saved_values * (CPU_BFLOAT16_BYTES if is_cpu_bfloat16 else SAVED_BYTES[precision]) + mask_bytes
 
@@ -227,9 +234,9 @@ def estimate_additional_memory_bytes(
 ) -> int:
     """Estimate the memory that full-batch accumulators and dynamics measurements add to `estimate_memory_bytes`.
 
-    In full-batch training, `estimate_memory_bytes` already covers the gradient of one micro-batch, so only the
-    accumulator is added. The activations of measurements are not added, because measurements run after the training
-    activations have been freed.
+    Dynamics measurements are statistics such as gradient noise and Hessian eigenvalues. In full-batch training,
+    `estimate_memory_bytes` already covers the gradient of one micro-batch, so only the accumulator is added. The
+    activations of measurements are not added, because measurements run after the training activations have been freed.
 
     Args:
         measured: Names of the `dynamics` settings that are enabled for at least one update.

@@ -1,4 +1,4 @@
-"""The arena: one flat [N, D] buffer for the parameters of N packed workers (simulated decentralized training).
+"""The arena: one flat [N, D] buffer for the parameters of N workers (model replicas in decentralized training).
 
 Row i holds all parameters of worker i, and every named parameter is a view of the buffer. A tensor with n elements
 occupies the columns [offset, offset + n). Offsets are multiples of 64, and the padding between tensors stays zero.
@@ -46,7 +46,7 @@ class ArenaLayout:
 
     Attributes:
         slices: Column range of each parameter name, tensors with weight decay first.
-        decayed: Columns [0, decayed) hold the tensors with weight decay, including padding.
+        decayed: Columns [0, decayed) hold the tensors with weight decay and their padding.
         width: Total number of columns D, including padding.
     """
 
@@ -57,7 +57,7 @@ class ArenaLayout:
     @classmethod
     def from_shapes(cls, shapes: Mapping[str, tuple[int, ...]]) -> ArenaLayout:
         """Lay out one worker's tensors in the given order, moving tensors with weight decay to the front."""
-        in_order = sorted(shapes.items(), key=lambda item: len(item[1]) < 2)  # stable
+        in_order = sorted(shapes.items(), key=lambda item: len(item[1]) < 2)  # a stable sort
         slices: dict[str, ParameterSlice] = {}
         end = decayed = 0
         for name, shape in in_order:

@@ -1,6 +1,8 @@
 """Backends: interchangeable implementations of a layer's operations for CPU, GPU and higher-order derivatives.
 
 A backend affects speed and memory. All backends use the same weights and agree up to rounding.
+
+Notation: C hidden size, F intermediate size, N workers (model replicas in simulated decentralized training).
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class Backend(NamedTuple):
     normalize_final: Callable[[Tensor, Tensor, float], Tensor]
     """The final RMSNorm, which always applies the scale."""
     fold: Callable[[Tensor, Tensor], Tensor]
-    """Folds the norm scale into a projection: (weights [..., m, C], scale [..., 1, C]) → weights.
+    """Folds the norm scale into a projection: (weights [..., out_features, C], scale [..., 1, C]) → weights.
 
     For normalized activations u, (u · scale) Wᵀ equals u (W · scale)ᵀ. Folding avoids the element-wise kernels that
     scale the activations and compute the scale's gradient. Backends that do not fold return the weights unchanged.

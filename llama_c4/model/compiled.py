@@ -12,16 +12,16 @@ from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
 
 def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) -> LossFunction:
-    """Return the model's summed loss function, compiled for one token shape.
+    """Return the model's summed loss function, compiled for one input shape.
 
-    If the model uses the chunked loss or splits long sequences, torch.compile would unroll that loop. In both cases,
-    the model is compiled only up to the final hidden states. On GPU, the softmax of a full chunk is then compiled
-    separately into a single kernel. On CPU, the softmax stays eager and processes only as many rows at a time as fit in
-    cache.
+    The chunked loss is a Python loop over chunks of tokens, and some models loop over pieces of long sequences.
+    torch.compile would unroll these loops, so in either case the model is compiled only up to the final hidden states.
+    On GPU, the softmax of a full chunk is then compiled separately into a single kernel. On CPU, the softmax stays
+    eager and processes only as many rows at a time as fit in cache.
 
     Args:
         model: Must have a method `loss_sum(tokens, targets)`.
-        shape: Token shape to compile; other shapes run eagerly.
+        shape: Shape of the `tokens` tensor to compile for; other shapes run eagerly.
         mode: torch.compile mode; None disables compilation.
     """
     full_loss: LossFunction = model.loss_sum  # type: ignore[assignment]
@@ -47,7 +47,7 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
 
 
 def compile_chunk_kernels(rows: int, vocab_size: int) -> ChunkKernels:
-    """Compile the loss kernels for chunks of `rows` rows. Other sizes use the eager kernels."""
+    """Compile the loss kernels for logits of shape [rows, vocab_size]. Other sizes use the eager kernels."""
     return ChunkKernels(
         *(
             compile_for_shape(fused, shape=(rows, vocab_size), mode="default", fallback=eager)

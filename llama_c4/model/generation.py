@@ -119,6 +119,6 @@ def sample_token(logits: Tensor, sampling: Sampling, rng: torch.Generator) -> in
         raise DivergedError("cannot generate text: the model's logits are not finite")
     if sampling.temperature == 0:
         return int(logits.argmax())
-    top = logits.topk(min(sampling.top_k or len(logits), len(logits)))
-    probabilities = ((top.values - top.values[0]) / sampling.temperature).softmax(dim=-1)
-    return int(top.indices[torch.multinomial(probabilities, 1, generator=rng)])
+    candidates = logits.topk(min(sampling.top_k or len(logits), len(logits)))
+    probabilities = ((candidates.values - candidates.values[0]) / sampling.temperature).softmax(dim=-1)
+    return int(candidates.indices[torch.multinomial(probabilities, 1, generator=rng)])

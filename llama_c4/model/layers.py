@@ -1,7 +1,7 @@
 """Llama building blocks: RMSNorm, self-attention with RoPE, the SwiGLU feed-forward network and the pre-norm layer.
 
-Notation: N workers, L layers, T sequence length, C hidden size, F intermediate size, H heads, K head size. With packed
-workers (simulated decentralized training), parameters and activations have an extra leading axis N.
+Notation: N workers, L layers, T sequence length, C hidden size, F intermediate size, H heads, K head size. In simulated
+decentralized training, parameters and activations have an extra leading axis for the N model replicas (workers).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Llama: token embedding, pre-norm transformer layers with RoPE and SwiGLU, a final RMSNorm and a tied output head.
 
 The model accepts any leading batch dimensions. With `num_workers=N` it holds N independent models of the same shape,
-the "packed workers" of simulated decentralized training. Every parameter then gains a leading axis N, tokens are
+the "workers" of simulated decentralized training. Every parameter then gains a leading axis N, tokens are
 [N, B, T], and index i along that axis belongs to worker i.
 
 The state dict has the same keys with and without workers:
@@ -46,12 +46,12 @@ class Llama(LanguageModel):
         attention: Attention implementation: auto, flex, flash, cudnn, efficient, math or reference.
         loss: Cross-entropy implementation used by `loss_sum`: plain or chunked.
         dtype: Parameter dtype, float32 or float64.
-        products: The dtype of matmuls under autocast. If `attention` forces a kernel, the kernel is checked with this
-            dtype and applied to inputs of this dtype. Defaults to `dtype`.
-        num_workers: Number of packed workers, or None for a model without a worker axis.
+        products: The dtype of matmuls under autocast. Defaults to `dtype`. If `attention` names a specific kernel,
+            that kernel is tested with this dtype, and is used only for inputs of this dtype.
+        num_workers: Number of model replicas, or None for a model without a worker axis.
 
     Raises:
-        ConfigError: The forced attention kernel cannot run on this device.
+        ConfigError: The selected attention kernel cannot run on this device.
         ValueError: `dtype` is half precision, or hidden_size / num_heads is not an even integer.
     """
 
@@ -144,7 +144,7 @@ def build_model(
 
     Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
     residual projections. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do
-    not depend on device or dtype. A packed worker starts from the same weights as a single model with the same seed.
+    not depend on device or dtype. A worker starts from the same weights as a single model with the same seed.
 
     See `Llama` for the other arguments and the errors.
 

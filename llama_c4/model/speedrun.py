@@ -1,19 +1,20 @@
-"""The model of NanoGPT speedrun record 360, without its n-gram table, as trained in the nanogpt-fullbatch project.
+"""The NanoGPT speedrun model, as trained in the nanogpt-fullbatch project.
 
-The model has eleven layers; seven have attention and ten have a squared-ReLU MLP. It differs from a standard
-transformer as follows:
+The speedrun (modded-nanogpt) is a contest to train a small GPT as fast as possible. This is the model of its record
+no. 360, without the n-gram embedding table. It has eleven layers; seven have attention and ten have a squared-ReLU MLP.
+It differs from a standard transformer as follows:
 
 * Each token embedding is mixed with the previous one ("smearing"). The normalized embedding x0 is added to most layers.
 * In four layers, a per-token value embedding is added to the attention values. Each of these layers has its own table.
-* In "paired" attention layers, each head also attends to the keys of a partner head. In "wide" layers, which have the
-  long window, half of each key comes from the previous position.
-* Gates and mixing coefficients are computed from the residual stream by small MLPs. After the last layer, saved
-  activations are mixed into the stream once more.
+* In "paired" attention layers, each head also attends to the keys of a partner head. In "wide" layers, which have a
+  longer sliding window, half of each key comes from the previous position.
+* Gates (per-token scale factors) and mixing coefficients are computed from the residual stream by small MLPs, whose
+  parameters are named `mudd_*`. After the last layer, saved activations are mixed into the stream once more.
 * Logits are soft-capped.
 
-Inputs use sequence packing, and each document starts with `document_begin`. Attention does not cross document
-boundaries, but smearing and the key shift do. Parameters have the same names as in modded-nanogpt, and the matrices of
-all layers are stacked into a few parameters ("banks"). Sources: github.com/KellerJordan/modded-nanogpt and
+Inputs use sequence packing, and each document starts with the token `config.document_begin`. Attention does not cross
+document boundaries, but smearing and the key shift do. Parameters have the same names as in modded-nanogpt, and the
+matrices of all layers are stacked into a few parameters ("banks"). Sources: github.com/KellerJordan/modded-nanogpt and
 github.com/shawnghu/nanogpt-fullbatch.
 
 Notation: T sequence length, C hidden size, V vocabulary size. The building blocks are in `speedrun_layers`.
@@ -61,7 +62,7 @@ from llama_c4.runtime.seeding import make_generator
 
 LOGIT_SOFTCAP = Softcap(height=23.0, shift=5.0, width=7.5)
 X0_GATES = {0: (0, 18), 1: (0, 19), 2: (0, 20), 4: (1, 6), 5: (1, 7), 7: (1, 8)}
-"""Layer → (gate network, output index) of the gate that adds x0."""
+"""Layer → (gate network, output index) of the gate on x0. Two small MLPs, gate networks 0 and 1, compute the gates."""
 SKIP_GATE = 12
 """Output index, in gate network 1, of the gate on the skip connection from layer 3 to layer 6."""
 
@@ -131,7 +132,7 @@ class Speedrun(LanguageModel):
             -1, *(1,) * tokens.dim()
         )
         saved = {f"ve {i}": e for i, e in enumerate(F.embedding(tokens + offsets, self.value_embeds))}
-        saved |= {"x0": x0, "gates 0": self._gates(0, x0)}
+        saved |= {"x0": x0, "gates 0": self._gates(0, x0)}  # see `SavedActivations` for the keys
         context, x = self._build_context(tokens), x0
         for layer in range(NUM_LAYERS - 1):
             if layer == 4:
@@ -149,12 +150,14 @@ class Speedrun(LanguageModel):
     def hidden_by_subsequence(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
         # Splitting is exact up to rounding: subsequences overlap by the receptive field, and RoPE is relative.
         length = tokens.shape[-1]
-        size = self.subsequence_length(length)
-        if size == length:
+        subsequence_length = self.subsequence_length(length)
+        if subsequence_length == length:
             return hidden(tokens)
         outputs = []
-        for start, end in pairwise((0, *range(size, length, size - receptive_field(self.config)), length)):
-            states = hidden(tokens[..., end - size : end].clone(memory_format=torch.contiguous_format))
+        for start, end in pairwise(
+            (0, *range(subsequence_length, length, subsequence_length - receptive_field(self.config)), length)
+        ):
+            states = hidden(tokens[..., end - subsequence_length : end].clone(memory_format=torch.contiguous_format))
             outputs.append(states[..., start - end :, :].clone())  # a CUDA graph would overwrite its output
         return torch.cat(outputs, dim=-2)
 
@@ -164,7 +167,7 @@ class Speedrun(LanguageModel):
         return torch.cat((e[..., :1, :], e[..., 1:, :] + gate * e[..., :-1, :]), dim=-2)
 
     def _gates(self, network: int, x: Tensor) -> Tensor:
-        """Compute all outputs of a gate network, [..., T, 23]."""
+        """Compute all 23 gates of gate network 0 or 1, [..., T, 23]."""
         hidden = F.gelu(precise_linear(x, self.mudd_gate_w1[network]))
         return self._mudd_gate_scale * precise_linear(hidden, self.mudd_gate_w2[network], self.mudd_gate_b2[network])
 
@@ -175,7 +178,9 @@ class Speedrun(LanguageModel):
 
     def _apply_layer(self, layer: int, x: Tensor, saved: SavedActivations, context: ForwardContext) -> Tensor:
         """Apply one of the layers 0 to 9 to the residual stream."""
-        resid, post = (lambdas[2 * layer : 2 * layer + 2] for lambdas in (context.resid_lambdas, context.post_lambdas))
+        residual_scales, output_scales = (
+            lambdas[2 * layer : 2 * layer + 2] for lambdas in (context.resid_lambdas, context.post_lambdas)
+        )
         if layer == 6:
             x = (
                 x
@@ -183,17 +188,17 @@ class Speedrun(LanguageModel):
             )
         else:
             attention_input = rms_norm(saved["c7"] if layer > 7 else x)
-            x = resid[0] * x
+            x = residual_scales[0] * x
             if layer in ATTENTION_LAYERS:
                 value_embedding = self._compute_value_embedding(layer, attention_input, saved)
-                x = x + post[0] * self._attention(layer, attention_input, value_embedding, saved, context)
+                x = x + output_scales[0] * self._attention(layer, attention_input, value_embedding, saved, context)
             if layer in X0_GATES:
                 x = x + select_gates(saved, X0_GATES[layer]) * saved["x0"]
         if layer == UNUSED_MLP_INDEX:
-            return resid[1] * x
+            return residual_scales[1] * x
         mlp_input = rms_norm(x)
-        x = resid[1] * x + post[1] * apply_mlp(layer, mlp_input, context)
-        return x + post[1] * apply_mlp(NUM_LAYERS, mlp_input, context) if layer == 8 else x
+        x = residual_scales[1] * x + output_scales[1] * apply_mlp(layer, mlp_input, context)
+        return x + output_scales[1] * apply_mlp(NUM_LAYERS, mlp_input, context) if layer == 8 else x
 
     def _apply_last_layer(self, x: Tensor, saved: SavedActivations, context: ForwardContext) -> tuple[Tensor, Tensor]:
         """Apply layer 10. Return the residual stream and the input of the layer's MLP."""

@@ -1,7 +1,8 @@
 """Building blocks of the NanoGPT speedrun model: attention, MLP, norm and gates. `speedrun` wires them together.
 
 These are functions rather than modules, because the weights of all layers are stacked into a few parameters ("banks").
-See `speedrun_layout.AttentionLayer` for the three kinds of attention layer: narrow, wide and paired.
+See `speedrun_layout.AttentionLayer` for the three kinds of attention layer: narrow, wide and paired. A gate is a
+per-token scale factor; two small MLPs, gate networks 0 and 1, compute the gates from the residual stream.
 
 Notation: T sequence length, C hidden size, D default head size (C/6), H heads, K a layer's head size, F MLP width.
 """
@@ -63,7 +64,8 @@ class ForwardContext(NamedTuple):
         qk_weights: Query and key weights of each attention layer, [6, C/3, C].
         vo_weights: Alternating value and output weights, [C, C].
         mlp_weights: Alternating up and down projections, [F, C].
-        scalars: Two attention scales per layer (QKV, output), then the smearing weight and the skip connection's logit.
+        scalars: Two attention scales per layer (QKV, output), then the weight with which the previous token's embedding
+            is mixed in, and the logit of the skip connection's scale.
         resid_lambdas: Two scales of the residual stream per layer, applied before adding the attention and the MLP
             output.
         post_lambdas: Two scales per layer, for the attention output and the MLP output.
@@ -177,9 +179,10 @@ def build_attention_inputs(
 def compute_frequencies_and_scale(
     window: WindowConfig, pairs: int, *, device: torch.device | str = "cpu"
 ) -> tuple[Tensor, float]:
-    """Compute the RoPE frequencies (radians per position, float64 [n]) and the softmax scale after window growth.
+    """Compute the RoPE frequencies (radians per position, float64 [pairs]) and the softmax scale for a sliding window.
 
-    Pair j < n starts at 1024^(-j/(n-1)). As in YaRN, growing the window from a to b positions changes a frequency w to
+    Feature pair j starts at the frequency 1024^(-j/(pairs-1)). The speedrun grows its windows during training, through
+    the sizes in `window.grown_from`. As in YaRN, growing from a to b positions changes a frequency w to
     w (a/b + f (1 - a/b)) with f = clamp((a w / 2π - 1) / 31, 0, 1), and the scale s to s (1 + 0.2 ln(b/a)).
     """
     frequencies = ROPE_BASE ** -(torch.arange(pairs, device=device, dtype=torch.float64) / (pairs - 1))

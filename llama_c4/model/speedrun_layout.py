@@ -1,4 +1,4 @@
-"""Shapes, layer layout and per-token costs of the NanoGPT speedrun model (modded-nanogpt record 360).
+"""Shapes, layer layout and per-token costs of the NanoGPT speedrun model (modded-nanogpt's speed record no. 360).
 
 A bank is a parameter that stacks the matrices of several layers. Does not import torch.
 
@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from llama_c4.config.schema import SpeedrunConfig
 
 NUM_HEADS, NUM_LAYERS, NUM_GROUPS, GATE_CHANNELS = 6, 11, 12, 12
-"""Attention heads, layers, channel groups in the final mixing, and input channels of the small gates."""
+"""Heads, layers, channel groups in the mix after the last layer, and channels read by the embedding gates."""
 NUM_VALUE_EMBEDDINGS = 4
 """Number of value embedding tables."""
 UNUSED_MLP_INDEX = 7
@@ -37,8 +37,8 @@ class AttentionLayer(NamedTuple):
 
     Attributes:
         bank_index: Index into `qk_bank` and `vo_bank`.
-        kind: "narrow" has head size D/2. "wide" has head size D and the long window. "paired" has queries and keys of
-            size D/2 and values of size D, and each head also attends to the keys of a partner head.
+        kind: "narrow" has head size D/2. "wide" has head size D and a longer sliding window. "paired" has queries and
+            keys of size D/2 and values of size D, and each head also attends to the keys of a partner head.
         value_embedding_index: Index of the value embedding that is added to the values, or None.
     """
 
@@ -60,7 +60,7 @@ ATTENTION_LAYERS = {
 
 
 def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
-    """Return the shape of each named parameter, in initialization order."""
+    """Return the shape of each named parameter, in initialization order. `mudd_*` are the gate and mixing MLPs."""
     hidden_size, intermediate_size, gate_size, vocab_size = (
         config.hidden_size,
         config.intermediate_size,
@@ -148,7 +148,8 @@ def estimate_activations_per_token(config: SpeedrunConfig, *, is_bfloat16: bool,
 def receptive_field(config: SpeedrunConfig) -> int:
     """Bound the number of earlier positions that a final hidden state depends on.
 
-    Each attention layer adds its window. Shifted keys and the smeared embedding add one position each.
+    Each attention layer adds its window. Wide layers and the token embedding also mix in the previous position, which
+    adds one position each.
     """
     long, short = config.long_window.positions + 1, config.short_window.positions
     return 1 + sum(long if layer.kind == "wide" else short for layer in ATTENTION_LAYERS.values())
@@ -157,9 +158,9 @@ def receptive_field(config: SpeedrunConfig) -> int:
 def choose_subsequence_length(config: SpeedrunConfig, length: int) -> int:
     """Return the length of the overlapping subsequences that a long sequence is split into, or `length` if not split.
 
-    Subsequences overlap by the receptive field, which adds at most 25% to the work. `segment_cap` affects only inputs
-    of at most `context_length` tokens. Subsequences are always longer, so it affects neither them nor the full
-    sequence.
+    Subsequences overlap by the receptive field, which adds at most 25% to the work. `segment_cap`, the limit on the
+    length of a document, applies only to inputs of at most `context_length` tokens. Subsequences are always longer, so
+    the limit applies neither to them nor to the full sequence.
     """
     overlap = receptive_field(config)
     num_subsequences = (length - overlap) // max(config.context_length, 4 * overlap)

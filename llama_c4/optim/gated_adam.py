@@ -1,6 +1,7 @@
-"""The Adam variant of modded-nanogpt record 360, with cautious weight decay that is proportional to lr².
+"""The Adam variant of the NanoGPT speedrun (modded-nanogpt), with cautious weight decay proportional to lr².
 
-Weight decay applies only to elements that the update moves towards zero. For one-based update n:
+Source: the speedrun's record no. 360. Cautious (or gated) weight decay applies only to elements that the update moves
+towards zero. For parameter x, gradient g and one-based update n:
 
     m ← β1 m + (1 − β1) g;   v ← β2 v + (1 − β2) g²
     u = lr · sqrt(1 − β2ⁿ) / (1 − β1ⁿ) · m / (sqrt(v) + eps)

@@ -1,10 +1,11 @@
 """Learning-rate schedules: cosine, warmup-stable-decay (WSD), linear and constant. Does not import torch.
 
-A schedule maps the position c to a multiplier of the peak learning rate. c is the number of targets (training tokens)
+A schedule maps the position c to a multiplier of the peak learning rate. c is the number of training tokens
 consumed by the end of the update, or the update number if the schedule counts updates. Every schedule starts with a
-linear warm-up, c/warmup for c <= warmup. Schedules are pure functions, so checkpoints need no scheduler state.
+linear warm-up, c/warmup for c <= warmup. Schedules are pure functions, so checkpoints need no scheduler state. In
+identifiers, `targets` is a count of tokens.
 
-Notation: `total` is the length of the run and `warmup` the warm-up length, both in targets; d is `decay_fraction`, r is
+Notation: `total` is the length of the run and `warmup` the warm-up length, both in tokens; d is `decay_fraction`, r is
 `min_lr_ratio`, and q in [0, 1] is the progress through the decay.
 """
 
@@ -25,12 +26,12 @@ WorkerLrs = Callable[[float, Update], Sequence[float]]
 
 def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
     """Build the function from an update to its learning rate. With per-worker peaks, it uses the largest peak."""
-    peak, batch_tokens = _peak_lr(optim), plan.batch_blocks * plan.context_length
+    peak_lr, batch_tokens = _peak_lr(optim), plan.batch_blocks * plan.context_length
     if isinstance(schedule, LinearConfig) and schedule.counts == "updates":
         multiplier_by_update = build_schedule(schedule, batch_tokens=1, total_targets=plan.num_updates)
-        return lambda update: peak * multiplier_by_update(update.number)
+        return lambda update: peak_lr * multiplier_by_update(update.number)
     multiplier = build_schedule(schedule, batch_tokens=batch_tokens, total_targets=plan.total_targets)
-    return lambda update: peak * multiplier(update.end_targets)
+    return lambda update: peak_lr * multiplier(update.end_targets)
 
 
 def build_worker_lrs(optim: OptimConfig, num_workers: int) -> WorkerLrs:
@@ -45,18 +46,18 @@ def _peak_lr(optim: OptimConfig) -> float:
 
 
 def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Multiplier:
-    """Build the function from consumed targets to the multiplier of the peak learning rate.
+    """Build the function from consumed tokens to the multiplier of the peak learning rate.
 
     Args:
-        batch_tokens: Targets per full update, the unit of `warmup_steps`.
-        total_targets: Length of the run, `TrainingPlan.total_targets`.
+        batch_tokens: Tokens per full update, the unit of `warmup_steps`.
+        total_targets: Length of the run in tokens, `TrainingPlan.total_targets`.
     """
     warmup = compute_warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return SCHEDULES[type(config)](config, warmup, total_targets)
 
 
 def compute_warmup_targets(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
-    """Return the exact warm-up length in targets: warmup_steps · batch_tokens, or warmup_fraction · total."""
+    """Return the exact warm-up length in tokens: warmup_steps · batch_tokens, or warmup_fraction · total."""
     if config.warmup_steps is not None:
         return Fraction(config.warmup_steps * batch_tokens)
     return Fraction(str(config.warmup_fraction)) * total_targets
@@ -137,12 +138,12 @@ SCHEDULES: dict[type, Callable[..., Multiplier]] = {
 
 
 def last_extensible_target(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> int | None:
-    """Return the last position up to which the learning rate does not depend on the length of the run.
+    """Return the token count up to which the learning rate does not depend on the length of the run.
 
     A run can be extended to a larger token budget from any checkpoint up to this position.
 
     Returns:
-        The total for `constant`, and the last target before the decay for `wsd`. None for `cosine`, for `linear` and
+        The total for `constant`, and the last token before the decay for `wsd`. None for `cosine`, for `linear` and
         for any warm-up that is a fraction of the total.
     """
     if config.warmup_fraction is not None or not isinstance(config, ConstantConfig | WsdConfig):

@@ -1,12 +1,13 @@
-"""Muon-style optimizers: orthogonalized updates for layer matrices, and AdamW or `gated_adam` for the rest.
+"""Muon-style optimizers: orthogonalized updates for layer matrices, and an Adam variant for the other parameters.
 
 `muon_variants` computes the update direction and the weight decay mask. A matrix [rows, columns] is then updated by
 
     x ← x − lr · mask · wd · x − η · direction                Muon
     x ← x − η · (lr · mask · wd · x + direction)              NorMuon, ANVIL
 
-with the step size η = lr · m · r. m is the matrix's `lr_ratio`, and m = 0 freezes it. The shape factor r is
-sqrt(max(1, rows/columns)) for `adjust_lr=original`, or 0.2 sqrt(max(rows, columns)) for `match_rms_adamw`.
+with weight decay wd and the step size η = lr · m · r. m is the matrix's `lr_ratio`, and m = 0 freezes the matrix. The
+shape factor r is sqrt(max(1, rows/columns)) for `adjust_lr=original`, or 0.2 sqrt(max(rows, columns)) for
+`match_rms_adamw`.
 
 A bank is a parameter that stacks several matrices, [..., rows, columns]. Each of its matrices is updated separately.
 """
@@ -48,6 +49,8 @@ class MatrixOptimizer(torch.optim.Optimizer):
         """Create the optimizer.
 
         Args:
+            groups: Parameter groups. Each has a `role`: "matrix" (orthogonalized), "embedding" or "norm" (AdamW), or
+                "adam" (Adam with cautious weight decay; see `gated_adam`).
             rule: Update rule for the groups with `role="matrix"`.
             adjust_lr: Shape factor, "original" or "match_rms_adamw".
             lr: Learning rate of the matrices. The schedule overwrites it in the groups before each step.

@@ -41,21 +41,25 @@ def compute_momentum(step: int, config: ScheduledMomentumConfig) -> float:
 def check_scheduled_steps(optim: OptimConfig, *, num_updates: int) -> None:
     """Reject events that are scheduled after the end of the run, because they would silently never happen.
 
-    The events are the start of the momentum cool-down and `engage_step`, from which ANVIL blends in its slow momentum.
+    The events are the start of the momentum cool-down and `engage_step`, the step from which the ANVIL optimizer blends
+    in its second, slower momentum buffer.
 
     Raises:
         ConfigError: `momentum_cooldown_start` or `engage_step` is never reached. The message suggests a value.
     """
     if not isinstance(optim, ScheduledMomentumConfig):
         return
-    length, reason = num_updates, f"the run has {format_count(num_updates, 'update')}"
+    schedule_length, reason = num_updates, f"the run has {format_count(num_updates, 'update')}"
     if optim.rescaled_from is not None:
-        length, reason = optim.rescaled_from, f"the schedule spans optim.rescaled_from={optim.rescaled_from} updates"
+        schedule_length, reason = (
+            optim.rescaled_from,
+            f"the schedule spans optim.rescaled_from={optim.rescaled_from} updates",
+        )
     for key in ("momentum_cooldown_start", "engage_step"):
         step = getattr(optim, key, None)
-        if step is not None and step >= length:
+        if step is not None and step >= schedule_length:
             note = " (the same fraction of the run as in modded-nanogpt record 360)" if key == "engage_step" else ""
-            suggested = int(length * 0.43) if key == "engage_step" else max(length - 50, 0)
+            suggested = int(schedule_length * 0.43) if key == "engage_step" else max(schedule_length - 50, 0)
             raise ConfigError(
                 f"optim.{key}={step}: this step is never reached, because {reason}. "
                 f"Set optim.{key}={suggested}{note} or optim.{key}=null."

@@ -1,4 +1,4 @@
-"""Update directions of Muon, NorMuon and ANVIL.
+"""Update directions of Muon, NorMuon and ANVIL (modded-nanogpt's NorMuon variant with two momentum buffers).
 
 A rule takes the gradients g of equally shaped matrices, updates their optimizer state in place and returns the update
 directions. `matrix_optimizer` applies the update. A parameter can also be a bank: a stack of matrices, [..., rows,
@@ -92,7 +92,7 @@ class Muon:
 
 
 class NorMuon:
-    """NorMuon: Muon with Polar Express, followed by second-moment normalization along the longer side.
+    """NorMuon: Muon with Polar Express orthogonalization, then second-moment normalization along the longer side.
 
     The rows of a tall matrix, or the columns of a wide matrix, are normalized. Their second moments are stored under
     the state key `lane_energy`. Weight decay is cautious: it applies only to elements whose sign agrees with the
@@ -122,10 +122,10 @@ class NorMuon:
 class Anvil:
     """ANVIL: six orthogonalization steps on a blend of two momenta, followed by NorMuon's normalization.
 
-    v = (1−μ)g + μ(w · fast + (1−w) slow), where `fast` and `slow` are exponential moving averages of g with separate β.
-    Before `engage_step`, w = 1 and `fast` uses β = μ. Weight decay applies only to elements whose sign agrees with
-    `slow`. With `optim.version=2`, the second moments are indexed by the shorter side instead of the longer side.
-    Source: modded-nanogpt record 360.
+    v = (1−μ)g + μ(w · fast + (1−w) slow), where `fast` and `slow` are exponential moving averages of g with separate β,
+    μ is the momentum and w is `fast_weight`. Before `engage_step`, w = 1 and `fast` uses β = μ. Weight decay applies
+    only to elements whose sign agrees with `slow`. With `optim.version=2`, the second moments are indexed by the
+    shorter side instead of the longer side. Source: record no. 360 of the NanoGPT speedrun (modded-nanogpt).
     """
 
     def __init__(self, config: AnvilConfig | SpeedrunOptimConfig) -> None:
@@ -141,11 +141,11 @@ class Anvil:
     def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         config, mu = self._config, compute_momentum(step, self._config)
         is_engaged = config.engage_step is not None and step >= config.engage_step
-        weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
+        fast_weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
         fast, slow = ([state[key] for state in states] for key in ("fast", "slow"))
         torch._foreach_lerp_(fast, list(grads), 1 - fast_beta)
         torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
-        nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, weight), mu)
+        nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, fast_weight), mu)
         margin = ANVIL_MARGINS[config.orthogonalize_in]
         x = normalize_frobenius(_stack(nesterov), margin=margin, eps=1e-6)
         u = orthogonalize(x, ANVIL_COEFFICIENTS, dtype=_resolve_dtype(config.orthogonalize_in, x))

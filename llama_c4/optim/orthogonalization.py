@@ -10,7 +10,7 @@ The matrix is first divided by its Frobenius norm, which bounds its singular val
 |---|---|---|---|---|
 | Newton-Schulz, 5 | 3e-3 | [0.682, 1.202] | 485 | Jordan et al. 2024, Muon |
 | Polar Express, 5 | 3e-3 | [0.859, 1.141] | 989 | Amsel et al. 2025 (arXiv 2505.16932), as in modded-nanogpt |
-| ANVIL, 6 | 3e-3 | [0.99507, 1.00040] | 643 | Record 360 of github.com/KellerJordan/modded-nanogpt |
+| ANVIL, 6 | 3e-3 | [0.99507, 1.00040] | 643 | Speed record no. 360 of github.com/KellerJordan/modded-nanogpt |
 
 Notation: k matrices of equal shape, each with a shorter side s and a longer side l.
 """

@@ -1,9 +1,9 @@
-"""Local optimizers of N packed workers (simulated decentralized training). Hyperparameters may differ per worker.
+"""One local optimizer for each of N workers (model replicas) in simulated decentralized training.
 
 Each optimizer updates one row of the arena, the workers' flat [N, D] parameter buffer. A row is treated as two flat
 parameters, with and without weight decay, so a step takes two tensor updates per worker regardless of the model's
 structure. The optimizer classes are the same as for a single model. Their moments are views of separate [N, D] buffers
-("storages") with the arena's layout, and are never averaged between workers.
+("storages") with the arena's layout, and are never averaged between workers. Hyperparameters may differ per worker.
 """
 
 from __future__ import annotations
@@ -111,6 +111,7 @@ class LocalOptimizers:
         """Step every worker's optimizer. Gradients may be scaled in place.
 
         Args:
+            lrs: Learning rate of each worker.
             scales: Factor for each worker's gradient, [N] on the device.
             frozen: Indices of workers to leave unchanged.
             skip: Device flag that skips the step for all workers; see `step_with_scaled_gradients`.

@@ -14,12 +14,14 @@ The critical curvature is thus 2/lr for gradient descent, and 38/lr for AdamW wi
 arXiv 2103.00065, 2207.14484). AdamW's preconditioner changes during training. The Adam variant of `optim=speedrun` has
 the same threshold as AdamW. Decoupled weight decay lowers the threshold by the fraction lr·wd/2.
 
-In higher dimensions, the edge is reached when the largest eigenvalue of S H S is 1, with the diagonal matrix
+In higher dimensions, the edge is reached when the largest eigenvalue of S H S is 1, with the Hessian H and the diagonal
+matrix
 
     S = sqrt(lr / (threshold · preconditioner)).
 
 This analysis does not apply to orthogonalized (Muon-style) updates, which have no such preconditioner, or to sign
-descent, which never converges and keeps taking steps of size lr. See `dynamics.estimators.norm_sharpness` for both.
+descent, which never converges and keeps taking steps of size lr. `dynamics.estimators.norm_sharpness` covers these
+optimizers.
 """
 
 from __future__ import annotations
@@ -46,10 +48,10 @@ THRESHOLDS: dict[str, Callable[[float], float]] = {
 def compute_stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> Tensor:
     """Compute the diagonal of S for the current optimizer state, flattened and concatenated in parameter order, [D].
 
-    An entry is 0 if AdamW's v is still 0 (e.g. for an unseen token), or if the parameter is orthogonalized or not
-    optimized. A zero excludes that element from S H S. AdamW entries are NaN until two updates are complete. Before
-    that, v is missing or is the square of a single gradient, whose smallest elements would make any curvature look
-    huge.
+    An entry is 0 if AdamW's second moment v is still 0 (e.g. for an unseen token), or if the parameter is
+    orthogonalized or not optimized. A zero excludes that element from S H S. AdamW entries are NaN until two updates
+    are complete. Before that, v is missing or is the square of a single gradient, whose smallest elements would make
+    any curvature look huge.
 
     Raises:
         ValueError: No stability threshold is known for the optimizer.
@@ -105,13 +107,13 @@ def _iter_scale_factors(
 
 def _inverse_preconditioner(state: dict[str, Any], p: nn.Parameter, group: dict[str, Any]) -> Tensor:
     """Compute the reciprocal of AdamW's preconditioner, with 0 where v is 0."""
-    updates = float(state.get("step", 0))
-    if updates < 2:
+    num_updates = float(state.get("step", 0))
+    if num_updates < 2:
         return torch.full_like(p, math.nan)
     beta1, beta2 = group["betas"]
     exp_avg_sq = state["exp_avg_sq"]
     eps = group["eps"]
     if group.get("role") == "adam":  # the speedrun's Adam adds eps before bias correction
-        eps /= math.sqrt(1 - beta2**updates)
-    denominator = (exp_avg_sq / (1 - beta2**updates)).sqrt_().add_(eps)
-    return denominator.mul_(1 - beta1**updates).reciprocal_().masked_fill_(exp_avg_sq == 0, 0)
+        eps /= math.sqrt(1 - beta2**num_updates)
+    denominator = (exp_avg_sq / (1 - beta2**num_updates)).sqrt_().add_(eps)
+    return denominator.mul_(1 - beta1**num_updates).reciprocal_().masked_fill_(exp_avg_sq == 0, 0)

@@ -1,7 +1,8 @@
 """Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run.
 
-Packed workers are the model replicas of simulated decentralized training, batched on one device. A recipe is the set of
-settings that affect the result, apart from the seeds. A target is a predicted token.
+Packed workers are the model replicas of simulated decentralized training, batched on one device. The recipe is the set
+of settings that affect the result. The token cache is the tokenized dataset on disk. In identifiers, a block is a
+sequence, and `targets` is a count of tokens.
 """
 
 from __future__ import annotations
@@ -64,10 +65,10 @@ from llama_c4.training_plan import TrainingPlan, Update
 Engine = SyncEngine | FullBatchEngine | PackedEngine
 
 CUDA_GRAPH_MAX_TARGETS = 2**14
-"""`runtime.cuda_graph=auto` uses CUDA graphs for forward passes of up to this many targets, which are launch-bound.
+"""`runtime.cuda_graph=auto` uses CUDA graphs for forward passes of up to this many tokens, which are launch-bound.
 
 A compiled micro-step of the 20m model has 318 kernel launches, which took 7 ms on one CPU core. At a forecast 1.9
-million targets per second, an H200 processes 13,000 targets in that time. Larger models do more work per launch, but a
+million tokens per second, an H200 processes 13,000 tokens in that time. Larger models do more work per launch, but a
 CUDA graph costs almost nothing when the run is not launch-bound.
 """
 
@@ -85,7 +86,7 @@ def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -
 
 
 def count_micro_step_blocks(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
-    """Count the blocks (sequences) that a full micro-step reads, over all ranks and workers that split the stream."""
+    """Count the sequences that a full micro-step reads, over all ranks and workers that split the stream."""
     return resolve_micro_batch_size(config, ranks) * ranks.size * num_data_shards(config.topology)
 
 
@@ -109,7 +110,7 @@ def _resumes_with_avx512(config: RunConfig, folder: Path) -> bool:
         return False
     try:
         environment, status = read_json(folder / "environment.json"), read_status(folder)
-    except CheckpointError:  # a new run; a corrupt status is reported when the folder is claimed
+    except CheckpointError:  # a new run; a corrupt status is reported when the folder is locked
         return False
     is_resumed = status["state"] != "finished" or config.training.extend
     return is_resumed and isinstance(environment, dict) and environment.get("mkl") == "avx512"
@@ -124,11 +125,11 @@ def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
     """Resolve `runtime.cuda_graph=auto`: use graphs where kernel launches would limit throughput."""
     if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or runtime.ranks.size > 1:
         return runtime
-    targets_per_forward = resolve_micro_batch_size(config) * config.model.context_length
+    tokens_per_forward = resolve_micro_batch_size(config) * config.model.context_length
     if runtime.batch_workers:
-        targets_per_forward *= num_workers(config.topology) or 1
+        tokens_per_forward *= num_workers(config.topology) or 1
     return replace(
-        runtime, cuda_graph=targets_per_forward <= CUDA_GRAPH_MAX_TARGETS and not any(list_cuda_graph_obstacles(config))
+        runtime, cuda_graph=tokens_per_forward <= CUDA_GRAPH_MAX_TARGETS and not any(list_cuda_graph_obstacles(config))
     )
 
 
@@ -164,7 +165,8 @@ def open_trained_cache(config: RunConfig, identity: str | None, *, checkpoint: P
 
     Args:
         config: Gives the cache's location and preparation settings.
-        identity: The cache identity in the checkpoint. If None or empty, any cache with the same settings is accepted.
+        identity: The cache's hash, as stored in the checkpoint. If None or empty, any cache with the same settings is
+            accepted.
         checkpoint: The checkpoint's path, used to locate the cache and in error messages.
     Raises:
         DataError: The cache is missing, incomplete or corrupt, or `identity` is unknown and the settings differ.
@@ -250,7 +252,7 @@ def _resolve_model_options(config: RunConfig, runtime: Runtime) -> dict[str, Any
         "dtype": runtime.param_dtype,
         "attention": attention,
         "loss": resolve_loss_backend(config, runtime.device.type),
-        "products": torch.bfloat16 if runtime.precision == "bfloat16" else None,
+        "products": torch.bfloat16 if runtime.precision == "bfloat16" else None,  # the matmul dtype
     }
 
 
@@ -343,13 +345,15 @@ def describe_tuning_setup(config: RunConfig, runtime: Runtime) -> str:
 
 
 def check_tuning(config: RunConfig, runtime: Runtime) -> None:
-    """Raise ConfigError if the runtime settings were tuned for a different machine or recipe."""
-    if (tuned := config.runtime.tuned_for) is not None and tuned != (current := describe_tuning_setup(config, runtime)):
-        tuned_fields, current_fields = tuned.split(", "), current.split(", ")
+    """Raise ConfigError if the runtime settings were tuned for a different machine or workload."""
+    if (tuned_setup := config.runtime.tuned_for) is not None and tuned_setup != (
+        current_setup := describe_tuning_setup(config, runtime)
+    ):
+        tuned_fields, current_fields = tuned_setup.split(", "), current_setup.split(", ")
         if len(tuned_fields) == len(current_fields):  # report only the fields that differ
             differing = [(a, b) for a, b in zip(tuned_fields, current_fields, strict=True) if a != b]
-            tuned, current = (", ".join(side) for side in zip(*differing, strict=True))
+            tuned_setup, current_setup = (", ".join(side) for side in zip(*differing, strict=True))
         raise ConfigError(
-            f"runtime=tuned was tuned for {tuned}, but this run uses {current}. Run `llama-c4 benchmark` "
+            f"runtime=tuned was tuned for {tuned_setup}, but this run uses {current_setup}. Run `llama-c4 benchmark` "
             "with this run's settings, or use runtime=auto."
         )

@@ -1,4 +1,8 @@
-"""Check before a run starts whether it has finished and whether its token cache is usable. Does not import torch."""
+"""Check before a run starts whether it has finished and whether its token cache is usable. Does not import torch.
+
+The token cache is the tokenized dataset that `llama-c4 prepare` writes. The training plan divides the run's token
+budget into epochs and updates.
+"""
 
 from __future__ import annotations
 
@@ -92,11 +96,11 @@ def can_extend(saved: Path, config: RunConfig) -> bool:
         saved_config = load_config(saved, ["training.extend=true"])
     except ConfigError:
         return False
-    saved_total, batch_tokens = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
-    has_decayed = (saved.parent / RESULT_FILE).exists() and saved_total != last_extensible_target(
-        saved_config.lr_schedule, batch_tokens=batch_tokens, total_targets=saved_total
+    saved_total_tokens, batch_tokens = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
+    has_decayed = (saved.parent / RESULT_FILE).exists() and saved_total_tokens != last_extensible_target(
+        saved_config.lr_schedule, batch_tokens=batch_tokens, total_targets=saved_total_tokens
     )
-    return saved_total < build_run_plan(config).total_targets and not has_decayed
+    return saved_total_tokens < build_run_plan(config).total_targets and not has_decayed
 
 
 def is_done(config: RunConfig) -> bool:
@@ -247,7 +251,8 @@ def open_run_cache(config: RunConfig, *, command: str | None = None) -> TokenCac
 def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> Fraction | int:
     """Return the ratio of the run's token budget to the value of a `training.total_tokens` override.
 
-    The ratio is 1 unless a `control=` choice (a control run for full-batch training) rescales the budget.
+    The ratio is 1 unless a `control=` choice, which turns a full-batch experiment into a baseline to compare with,
+    rescales the budget.
     """
     if not any(arg.lstrip("+").startswith("control=") for arg in overrides):
         return 1

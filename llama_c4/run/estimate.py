@@ -1,7 +1,7 @@
 """Derive a run's training plan and memory estimate from its config. Does not import torch.
 
-The recipe is the set of settings that affect the result, apart from the seeds. A fixed set is a fixed subset of the
-training data that the run reads repeatedly.
+The training plan divides the token budget into epochs and updates. A fixed set is a subset of the training data
+(`data.fixed_tokens`) that the run reads repeatedly.
 """
 
 from __future__ import annotations
@@ -76,14 +76,15 @@ def check_job(config: RunConfig) -> None:
     """Run the machine-independent checks for a job that will start later, possibly on another machine.
 
     Raises:
-        ConfigError: The plan or custom optimizer is invalid, or the runtime settings were tuned for another recipe.
+        ConfigError: The plan or custom optimizer is invalid, or the runtime settings were tuned for a different model
+            shape or batch size.
     """
     build_run_plan(config)
     check_optimizer(config.optim)
-    tuned, recipe = config.runtime.tuned_for, describe_workload(config)
-    if tuned is not None and f", {recipe}, " not in tuned:
+    tuned, workload = config.runtime.tuned_for, describe_workload(config)
+    if tuned is not None and f", {workload}, " not in tuned:
         raise ConfigError(
-            f"runtime=tuned was tuned for {tuned}, but this run uses {recipe}. Put it in a separate sweep with its "
+            f"runtime=tuned was tuned for {tuned}, but this run uses {workload}. Put it in a separate sweep with its "
             "own settings from `llama-c4 benchmark`, or use runtime=auto."
         )
 
@@ -112,7 +113,7 @@ def describe_workload(config: RunConfig) -> str:
     if workers is not None:
         shape = f"{workers} workers of {shape}"
     batch = f"updates of {config.training.batch_tokens} targets"
-    if isinstance(config.trainer, FullBatchConfig):  # the micro-batch size is part of this trainer's recipe
+    if isinstance(config.trainer, FullBatchConfig):  # this trainer's micro-batch size cannot be tuned
         batch += " in full batches"
     return f"{shape}, {batch}"
 
@@ -135,7 +136,7 @@ def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain"
 
 
 def estimate_run_memory(config: RunConfig, device_type: str) -> int:
-    """Estimate the peak tensor memory in bytes, to about ±33%: the larger of training and validating one sequence.
+    """Estimate the peak tensor memory in bytes, to about ±33%: the maximum over training and batch-size-1 validation.
 
     Settings that are still `auto` assume bfloat16 support on a GPU and a working compiler. If the device is known, pass
     the config through `run.memory_fit.resolve_auto` first.

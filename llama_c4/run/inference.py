@@ -1,6 +1,7 @@
 """Load a trained model with its tokenizer, config and metric records, for generation and analysis.
 
-A packed run (simulated decentralized training) has one model per worker. By default, the workers' mean is loaded.
+A run that simulates decentralized training (a "packed" run) has one model per worker. By default, the mean of the
+workers' weights is loaded. The token cache is the tokenized dataset on disk, which also holds the tokenizer.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class LoadedRun:
         self.state = weights if isinstance(weights, StoredWeights) else None
 
     def take(self, worker: int | None) -> LanguageModel:
-        """Load one packed worker's weights into the model, and return the model.
+        """Load one worker's weights into the model, and return the model.
 
         With `worker=None`, load the weights of a single-model run, or the mean over the workers of a packed run.
 
@@ -177,8 +178,9 @@ def load(
     """Load a trained model on any machine.
 
     Args:
-        path: A run folder, a published run, an export, a checkpoint, or a weights file next to its run's config.yaml.
-            For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a warning.
+        path: A run folder, a run exported as a dataset, an exported model, a checkpoint, or a weights file next to its
+            run's config.yaml. For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a
+            warning.
         worker: The worker index in a packed run. None selects the mean of all workers.
         device: The device to load to. `auto` uses a GPU if one is available.
         cache_dir: The run's token cache, which holds the tokenizer, if it has been moved.
@@ -196,7 +198,7 @@ def load_with_overrides(path: Path, worker: int | None, overrides: Sequence[str]
     run = open_run(path, overrides, local_overrides=[*PORTABLE_OVERRIDES, *overrides])
     if run.state is not None:
         check_model_selection(run.config.topology, worker, source=run.path)
-    run.take(worker)
+    run.take(worker)  # loads the weights into the model
     return run
 
 

@@ -86,7 +86,7 @@ def translate_oom_error(runtime: Runtime) -> Iterator[None]:
 
 @final
 class Run:
-    """One attempt of a run, from its start or resumption until it ends, in a run folder that this process has locked.
+    """A run in this process, from its start or resumption until it finishes or stops. Its folder must be locked.
 
     Attributes:
         progress: The training counters.
@@ -110,15 +110,16 @@ class Run:
         recorder: Recorder | None = None,
         standalone: bool = False,
     ) -> None:
-        """Set up logging, checkpointing and probes.
+        """Set up logging, checkpointing and callbacks.
 
         Args:
-            engine: The engine to checkpoint and evaluate. If several runs train together in one process, this is the
-                run's lane (its slice of the shared engine).
+            shared: The training plan, tokenized dataset, runtime, stop flag and validator.
+            engine: The training engine to checkpoint and evaluate. If several runs train together in one process, this
+                is the run's slice of their shared engine.
             clock: The training clock, which the caller started before building the model.
             display: The console display, if any.
             phase: Excludes checkpoint saves from the training time. None uses the `phase` method of this run's logger.
-            recorder: The dynamics recorder, which observes the engine's updates and is checkpointed with the run.
+            recorder: Measures training dynamics, such as gradient statistics, and is checkpointed with the run.
             standalone: True if this is the command's only run.
         """
         self.config, self.shared, self.folder = config, shared, folder
@@ -131,7 +132,7 @@ class Run:
         self.environment = describe_environment(self.runtime)
         self._log = open_log(folder.path / "run.log", plan=self.plan, final_targets=shared.final_targets)
         displays: list[Display] = [self._log] if display is None else [display, self._log]
-        if (active := find_active_job(folder.path)) is not None and active.settings.logging:
+        if (hydra_job := find_active_job(folder.path)) is not None and hydra_job.settings.logging:
             displays.append(
                 PlainSink(GuardedStream(ProgressStream()), plan=self.plan, final_targets=shared.final_targets)
             )
@@ -197,12 +198,12 @@ class Run:
     def _restore(self) -> None:
         """Load the latest checkpoint, if any, and broadcast its path to the other ranks."""
         self.checkpoint_loader.load_latest()
-        loaded = self.checkpoint_loader.loaded
-        self.runtime.ranks.broadcast(ResumePoint(None if loaded is None else loaded.path))
+        loaded_checkpoint = self.checkpoint_loader.loaded
+        self.runtime.ranks.broadcast(ResumePoint(None if loaded_checkpoint is None else loaded_checkpoint.path))
         self.begin()
 
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None:
-        """Check that a full-batch run is reproducible, and broadcast its gradient accumulator's calibration."""
+        """Check that a full-batch run is reproducible, and broadcast the scales of its gradient accumulator."""
         trainer = self.config.trainer
         assert isinstance(trainer, FullBatchConfig)
         try:
@@ -225,25 +226,25 @@ class Run:
         self.runtime.ranks.broadcast((engine.calibration,))
 
     def begin(self) -> None:
-        """Record the start of this attempt and log a summary, after any checkpoint has been loaded."""
+        """Record that the run has started or resumed, and log a summary, after any checkpoint has been loaded."""
         self.checkpoint_loader.remove_later_checkpoints()
         self.logger.begin(update=self.progress.update, targets=self._targets)
         if self.recorder is not None:
             self.recorder.begin(self.progress, self.logger.message, self.logger.log_external)
         self.logger.backfill()
-        loaded = self.checkpoint_loader.loaded
-        digests = {} if loaded else {"initial_weights": hash_weights(self.engine)}
-        if loaded is None or loaded.is_extended:
+        loaded_checkpoint = self.checkpoint_loader.loaded
+        digests = {} if loaded_checkpoint else {"initial_weights": hash_weights(self.engine)}
+        if loaded_checkpoint is None or loaded_checkpoint.is_extended:
             digests["blocks"] = self.stream.digest(self.plan.total_blocks)
         self.folder.record_start(
             config_yaml=self._header.config,
             code_version=self._header.code_version,
             total_targets=self.plan.total_targets,
-            resumed_from=None if loaded is None else loaded.path,
+            resumed_from=None if loaded_checkpoint is None else loaded_checkpoint.path,
             update=self.progress.update,
             sequences=self.progress.sequences,
-            machine_changes=() if loaded is None else loaded.machine_changes,
-            is_extended=loaded is not None and loaded.is_extended,
+            machine_changes=() if loaded_checkpoint is None else loaded_checkpoint.machine_changes,
+            is_extended=loaded_checkpoint is not None and loaded_checkpoint.is_extended,
             digests=digests,
         )
         self.folder.write_environment(
@@ -262,7 +263,7 @@ class Run:
     def finish(self) -> int:
         """Evaluate the whole validation split and write result.json. Call this after final.pt has been saved."""
         record: dict[str, Any] = {}
-        sums = None
+        batch_loss_sums = None
         if self.config.evaluation.full_at_end:
             try:
                 with (
@@ -270,14 +271,14 @@ class Run:
                     self.logger.phase(FINAL_EVALUATION_PHASE),
                 ):
                     models = select_validated_models(self.config.topology, self.config.evaluation)
-                    record, sums = run_final_validation(
+                    record, batch_loss_sums = run_final_validation(
                         self.validator, self.engine, self.plan, self.progress, models=models
                     )
             except Stopped:
                 return self.handle_stop()
             self.logger.log_record(record)
-        if sums is not None:
-            write_validation_sums(self.folder.path, self.progress.update, sums)
+        if batch_loss_sums is not None:
+            write_validation_sums(self.folder.path, self.progress.update, batch_loss_sums)
         self._log_dynamics_time()
         self.folder.write_result(to_strict(self._build_result(record)))
         self._write_status("finished")
@@ -354,7 +355,7 @@ class Run:
 
     @property
     def _targets(self) -> int:
-        """The number of targets (predicted tokens) that the run has trained on."""
+        """The number of tokens that the run has trained on."""
         return self.progress.sequences * self.plan.context_length
 
     def _write_best(self, record: dict[str, Any] | None) -> None:

@@ -48,7 +48,7 @@ def open_sinks(
     """Open the loggers that the config and the environment select.
 
     Args:
-        standalone: True if this is the command's only run.
+        standalone: True if this is the command's only run. Only such a run may use WANDB_RUN_ID.
         written: Returns the number of metric records written so far, including those from before a resume.
         log: Reports a warning.
     """
@@ -58,21 +58,26 @@ def open_sinks(
 
         sinks.append(TensorBoardSink(folder.path, message=log))
     settings = config.logging.wandb
-    run = resolve_run(settings, folder.path, run_id=folder.run_id, standalone=standalone)
-    if (sweep_id := read_variable("sweep_id")) and (run is None or run.sweep_id != sweep_id):
+    wandb_run = resolve_run(settings, folder.path, run_id=folder.run_id, standalone=standalone)
+    if (sweep_id := read_variable("sweep_id")) and (wandb_run is None or wandb_run.sweep_id != sweep_id):
         reason = (
-            "logging.wandb.mode or WANDB_MODE turns W&B off" if run is None else "a sweep trial must be a single run"
+            "logging.wandb.mode or WANDB_MODE turns W&B off"
+            if wandb_run is None
+            else "a sweep trial must be a single run"
         )
         log(f"warning: WANDB_SWEEP_ID={sweep_id}: this run does not report to the sweep, because {reason}.")
-    if run is None:
+    if wandb_run is None:
         return sinks
     for key in ("project", "entity"):
-        if (value := getattr(settings, key)) not in (None, getattr(run, key)):
-            log(f"warning: logging.wandb.{key}={value}: using the sweep's {key} {getattr(run, key)} instead.")
-    if (requested_id := read_variable("id")) not in (None, run.id):
-        log(f"warning: WANDB_RUN_ID={requested_id} applies only to a single new run; this run logs to {run.id}.")
+        if (value := getattr(settings, key)) not in (None, getattr(wandb_run, key)):
+            log(f"warning: logging.wandb.{key}={value}: using the sweep's {key} {getattr(wandb_run, key)} instead.")
+    if (requested_id := read_variable("id")) not in (None, wandb_run.id):
+        log(f"warning: WANDB_RUN_ID={requested_id} applies only to a single new run; this run logs to {wandb_run.id}.")
     stored_run = load_run(folder.path, run_id=folder.run_id)
-    is_new = stored_run is None or stored_run.address != run.address
-    save_run(folder.path, run)
+    is_new = stored_run is None or stored_run.address != wandb_run.address
+    save_run(folder.path, wandb_run)
     config_dict = dataclasses.asdict(cast("Any", config))
-    return [*sinks, WandbSink(folder.path, run, config=config_dict, count_records=written, message=log, is_new=is_new)]
+    return [
+        *sinks,
+        WandbSink(folder.path, wandb_run, config=config_dict, count_records=written, message=log, is_new=is_new),
+    ]

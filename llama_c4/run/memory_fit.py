@@ -44,7 +44,7 @@ def apply_settings(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
 def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:
     """Return a copy of the config with the precision and compile setting that the runtime has resolved.
 
-    Use the copy only for memory estimates, because its recipe identity (config hash) may differ from the run's.
+    Use the copy only for memory estimates, because its config hash may differ from the run's.
     """
     return apply_settings(
         config, {"runtime.precision": runtime.precision, "runtime.compile": runtime.compile_mode is not None}
@@ -56,9 +56,9 @@ def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
 
     Only settings that the user has left automatic or at their default are changed.
     """
-    if runtime.device.type != "cuda" or (available := read_total_memory(runtime.device)) is None:
+    if runtime.device.type != "cuda" or (total_bytes := read_total_memory(runtime.device)) is None:
         return {}
-    config, budget = resolve_auto(config, runtime), USABLE_MEMORY_FRACTION * available
+    config, budget_bytes = resolve_auto(config, runtime), USABLE_MEMORY_FRACTION * total_bytes
     is_adjustable = {
         MICRO_BATCH_KEY: config.runtime.fit_micro_batch,
         BATCH_WORKERS_KEY: config.runtime.batch_workers == "auto",
@@ -68,10 +68,11 @@ def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
         candidates = [{}]
     # Take the first candidate within the budget. If none fits, take the one that needs the least memory.
     chosen = min(
-        candidates, key=lambda settings: max(budget, estimate_run_memory(apply_settings(config, settings), "cuda"))
+        candidates,
+        key=lambda settings: max(budget_bytes, estimate_run_memory(apply_settings(config, settings), "cuda")),
     )
     config, eval_batch_size = apply_settings(config, chosen), config.evaluation.batch_size
-    while eval_batch_size > 1 and estimate_validation_memory(config, "cuda", batch_size=eval_batch_size) > budget:
+    while eval_batch_size > 1 and estimate_validation_memory(config, "cuda", batch_size=eval_batch_size) > budget_bytes:
         eval_batch_size //= 2
     if eval_batch_size < config.evaluation.batch_size == compose_defaults([])["evaluation"]["batch_size"]:
         return chosen | {EVALUATION_BATCH: eval_batch_size}
@@ -80,11 +81,11 @@ def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
 
 def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runtime]:
     """Apply `choose_memory_settings`, and describe the changes in `Runtime.notes`. All ranks must call it."""
-    if runtime.device.type != "cuda" or (available := read_total_memory(runtime.device)) is None:
+    if runtime.device.type != "cuda" or (total_bytes := read_total_memory(runtime.device)) is None:
         return config, runtime
     settings = runtime.ranks.broadcast(choose_memory_settings(config, runtime))
     config, notes = apply_settings(config, settings), list(runtime.notes)
-    gpu_memory, eval_batch_size = f"the GPU's {available / 2**30:.1f} GiB", config.evaluation.batch_size
+    gpu_memory, eval_batch_size = f"the GPU's {total_bytes / 2**30:.1f} GiB", config.evaluation.batch_size
     if settings:
         notes.append(f"using {_format(settings)} to fit {gpu_memory}; the recipe is unchanged")
     if (
@@ -94,7 +95,7 @@ def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runti
                 resolve_auto(config, runtime), "cuda", batch_size=eval_batch_size
             )
         )
-        > available
+        > total_bytes
     ):
         notes.append(
             f"warning: {EVALUATION_BATCH}={eval_batch_size} may need {required_bytes / 2**30:.1f} GiB, "
@@ -113,19 +114,19 @@ def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> 
     Raises:
         ConfigError: The estimated memory exceeds that fraction.
     """
-    config, available = resolve_auto(config, runtime), read_total_memory(runtime.device)
+    config, total_bytes = resolve_auto(config, runtime), read_total_memory(runtime.device)
     required_bytes = estimate_run_memory(config, runtime.device.type)
-    if available is not None and required_bytes > share * available:
+    if total_bytes is not None and required_bytes > share * total_bytes:
         raise ConfigError(
             f"{MICRO_BATCH_KEY}={config.training.micro_batch_size} needs about {required_bytes / 2**30:.1f} GiB on "
-            f"{runtime.device.type}, which has {available / 2**30:.1f} GiB; "
-            f"{_suggest_fix(config, runtime, USABLE_MEMORY_FRACTION * available)}"
+            f"{runtime.device.type}, which has {total_bytes / 2**30:.1f} GiB; "
+            f"{_suggest_fix(config, runtime, USABLE_MEMORY_FRACTION * total_bytes)}"
         )
 
 
-def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
+def _suggest_fix(config: RunConfig, runtime: Runtime, budget_bytes: float) -> str:
     def fits(settings: Settings) -> bool:
-        return estimate_run_memory(apply_settings(config, settings), runtime.device.type) <= budget
+        return estimate_run_memory(apply_settings(config, settings), runtime.device.type) <= budget_bytes
 
     if settings := next(filter(fits, _list_alternatives(config, runtime)), None):
         has_preset = runtime.device.type == "cpu" and settings.get(MICRO_BATCH_KEY, 0) >= 4
@@ -141,12 +142,12 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
 
 def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:
     """Yield settings that save memory without changing the recipe, best first. The first is empty (no change)."""
-    sequential = {BATCH_WORKERS_KEY: False} if runtime.batch_workers and num_workers(config.topology) else {}
+    sequential_workers = {BATCH_WORKERS_KEY: False} if runtime.batch_workers and num_workers(config.topology) else {}
     has_fixed_size = isinstance(config.trainer, FullBatchConfig) or num_data_shards(config.topology) > 1
     for recompute in ({}, {RECOMPUTE_KEY: True}):
-        for size in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
-            yield {**size, **recompute}
-            yield {**size, **sequential, **recompute}
+        for micro_batch in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
+            yield {**micro_batch, **recompute}
+            yield {**micro_batch, **sequential_workers, **recompute}
 
 
 def _list_smaller_micro_batches(config: RunConfig) -> list[Settings]:

@@ -22,7 +22,7 @@ EOS_TOKENS = ("<|endoftext|>", "</s>")
 
 
 def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
-    """Load the tokenizer that was exported with the weights, or else the tokenizer of the token cache.
+    """Load the tokenizer that was exported with the weights, or else the one in the token cache (tokenized dataset).
 
     Pre-tokenized data (token files) comes without a tokenizer. In that case, use the tokenizer.json in the run folder.
     If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.

@@ -63,7 +63,7 @@ class PackedRun:
     Attributes:
         label: Identifies the run in messages; unique within the pack.
         config: The run's standalone config.
-        inputs: Its plan and token cache, if already opened.
+        inputs: Its training plan and tokenized dataset, if already opened.
     """
 
     label: str
@@ -76,7 +76,7 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
 
     Finished runs are skipped, and so are diverged runs, which would diverge again. Runs without a common checkpoint
     position, for example because one was resumed separately, are trained in separate groups. If a run's folder cannot
-    be claimed, the error is logged and the other runs proceed.
+    be locked, the error is logged and the other runs proceed.
 
     Args:
         jobs: Runs whose configs are compatible with one pack; see `config.packed_runs`.
@@ -197,9 +197,9 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         shared = build_shared_context(packed_config.evaluation, inputs, runtime, stop)
         for config, folder in zip(configs, folders, strict=True):
             stack.enter_context(start_job(config, folder.path))
-        total_eval_targets = len(jobs) * shared.final_targets
+        total_eval_tokens = len(jobs) * shared.final_targets
         console = build_display(
-            configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=total_eval_targets
+            configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=total_eval_tokens
         )
         pack_console = None if console is None else PackDisplay(console, [job.label for job in jobs])
         pack = _Pack(shared, engine, lr_schedules)
@@ -221,7 +221,7 @@ class _LaneRun:
     def sync_progress(self, progress: Progress) -> Progress:
         """Copy the pack's progress counters to this run, and return the run's counters.
 
-        If the run's probes have already covered a later update than the pack's (`Progress.observed`), keep that value.
+        `Progress.observed`, the last update whose callbacks have finished, keeps the run's value if that is larger.
         """
         observed = max(self.run.progress.observed, progress.observed)
         self.run.progress.load_state_dict(progress.state_dict() | {"observed": observed})
@@ -234,7 +234,7 @@ class _NoLanesLeft(Exception):
 
 @final
 class _Pack:
-    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and probe (evaluation hook)."""
+    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and callback (`Probe`)."""
 
     def __init__(
         self, shared: SharedContext, engine: PackedEngine, lr_schedules: Sequence[Callable[[Update], float]]
@@ -296,14 +296,14 @@ class _Pack:
     def _restore(self, progress: Progress) -> None:
         """Load all lanes from the latest position at which each has a valid checkpoint, or start from scratch."""
         positions = [set(index_checkpoints(member.run.folder.path)) for member in self._active]
-        common = set.intersection(*positions)
-        while common:
-            if all(member.run.checkpoint_loader.load_at(max(common)) for member in self._active):
+        common_positions = set.intersection(*positions)
+        while common_positions:
+            if all(member.run.checkpoint_loader.load_at(max(common_positions)) for member in self._active):
                 progress.load_state_dict(self._active[0].run.progress.state_dict())
                 progress.observed = min(member.run.progress.observed for member in self._active)
                 break
-            common.remove(max(common))
-        if any(positions) and not common:
+            common_positions.remove(max(common_positions))
+        if any(positions) and not common_positions:
             names = ", ".join(str(member.run.folder.path) for member in self._active)
             raise CheckpointError(f"{names} have no valid checkpoint at a common position; resume the runs separately")
         for member in self._active:
@@ -351,14 +351,14 @@ class _Pack:
                 stack.enter_context(member.run.logger.phase(name))
             yield
 
-    # --- probe --------------------------------------------------------------------------------------------------------
+    # --- callback -----------------------------------------------------------------------------------------------------
 
     def should_measure(self, update: Update) -> bool:
-        """Check whether any probe is due. All lanes have the same probe schedule."""
+        """Check whether any callback is due. All lanes have the same callback schedule."""
         return any(probe.should_measure(update) for member in self._active for probe in member.probes)
 
     def measure(self, engine: object, progress: Progress) -> dict[str, Any]:
-        """Run the probes of each lane not yet measured at this update. A failure ends only that lane."""
+        """Run the callbacks of each lane not yet measured at this update. A failure ends only that lane."""
         by_label: dict[str, list[Record]] = {}
         for member in list(self._active):
             if member.run.progress.observed < progress.update:
@@ -375,12 +375,12 @@ class _Pack:
     # --- checkpoints --------------------------------------------------------------------------------------------------
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
-        """Save the epoch checkpoints that each lane's policy requires."""
+        """Save the end-of-epoch checkpoints that each lane's settings request."""
         for member in self._active:
             member.run.store.save_if_due(member.sync_progress(progress), update)
 
     def save_recovery_if_due(self, progress: Progress) -> None:
-        """Save recovery checkpoints of all lanes if any is due, so that the lanes keep a common position."""
+        """If any lane's periodic recovery checkpoint is due, save one for every lane, to keep a common position."""
         for member in self._active:
             member.run.store.raise_if_failed()
         if any(member.run.store.is_recovery_due for member in self._active):

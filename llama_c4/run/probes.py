@@ -1,7 +1,8 @@
-"""Build a run's probes: the callbacks that the training loop runs between updates.
+"""Build the callbacks (`Probe` objects) that the training loop runs between updates.
 
-They evaluate the model, check its consistency, and record per-micro-batch losses and training dynamics. A probe set is
-unrelated: it is the fixed sample of training sequences on which the dynamics are measured.
+They evaluate the model, compare its training and evaluation forward passes, and record per-micro-batch losses and
+training dynamics (statistics such as gradient noise and curvature). `ProbeSet` is unrelated to `Probe`: it is the fixed
+sample of training sequences on which the dynamics are measured.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ from llama_c4.training_plan import TrainingPlan
 class Trainable(Protocol):
     """An object that can be checkpointed and evaluated.
 
-    This is an engine or, if several runs train together in one process, one run's slice (lane) of their shared engine.
+    This is a training engine or, if several runs train together in one process, one run's slice of their engine.
     """
 
     def evaluation_model(self) -> nn.Module: ...
@@ -73,6 +74,7 @@ class SharedContext:
     """The objects that all runs in one process share.
 
     Attributes:
+        cache: The tokenized dataset.
         final_targets: The number of tokens that the final evaluation predicts, or 0 if it is disabled.
     """
 
@@ -102,7 +104,7 @@ def build_shared_context(
 def build_evaluation_probes(
     topology: TopologyConfig, evaluation: EvaluationConfig, shared: SharedContext
 ) -> list[Probe]:
-    """Build the evaluation probes, which all ranks run."""
+    """Build the evaluation callbacks, which all ranks run."""
     models = select_validated_models(topology, evaluation)
     probes: list[Probe] = [SubsetProbe(shared.validator, shared.plan, models)]
     if evaluation.sampled_train_tokens is not None:
@@ -118,12 +120,12 @@ def build_probes(
     recorder: Recorder | None,
     log: Callable[[str], None],
 ) -> list[Probe]:
-    """Build all probes of a run, in execution order.
+    """Build all callbacks of a run, in execution order.
 
     Args:
-        run_dir: The folder for the probes' files.
+        run_dir: The folder for the callbacks' files.
         recorder: The dynamics recorder, if any.
-        log: Receives the probes' messages for the user.
+        log: Receives the callbacks' messages for the user.
     """
     probes = build_evaluation_probes(config.topology, config.evaluation, shared)
     if isinstance(engine, PackedEngine):

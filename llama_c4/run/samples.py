@@ -28,7 +28,7 @@ def write_samples(
 ) -> None:
     """Generate `evaluation.samples` texts and write them to samples.json. A stop request skips the remaining samples.
 
-    Does nothing if the data is not text, or if the run simulates independent workers and so has no single model.
+    Does nothing if the data is not text, or if the run trains several independent models (`topology=identity`).
 
     Args:
         get_model: Returns the trained model.

@@ -52,9 +52,9 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
 def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:
     """Format the resolved values of the performance settings."""
     compiled = "false" if runtime.compile_mode is None else f"true ({runtime.compile_mode})"
-    size = resolve_micro_batch_size(config, runtime.ranks)
+    micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)
     line = (
-        f"micro-batches of {size} x {config.model.context_length}, runtime.compile={compiled}, "
+        f"micro-batches of {micro_batch_size} x {config.model.context_length}, runtime.compile={compiled}, "
         f"loss={resolve_loss_backend(config, runtime.device.type)}, allocator={runtime.allocator}, mkl={runtime.mkl}"
     )
     if runtime.device.type == "cuda":

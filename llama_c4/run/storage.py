@@ -111,11 +111,11 @@ def build_components(
 def build_checkpoint_header(
     config: RunConfig, shared: SharedContext, environment: Mapping[str, Any]
 ) -> CheckpointHeader:
-    """Build the run's checkpoint header. `environment` comes from `runtime.environment_record`."""
+    """Build the metadata that every checkpoint stores. `environment` comes from `runtime.environment_record`."""
     return CheckpointHeader(
         recipe_identity=recipe_identity(config),
-        recipe=select_settings(config, "recipe"),
-        machine=select_settings(config, "machine"),
+        recipe=select_settings(config, "recipe"),  # the settings that affect the result
+        machine=select_settings(config, "machine"),  # the settings that affect only speed and memory
         config=to_yaml(config),
         cache_identity=shared.cache.identity,
         loader=_describe_loader(config.data),

@@ -47,12 +47,13 @@ def run_training(
     """Train a run to the end of its token budget, resuming from its latest checkpoint if there is one.
 
     Args:
-        inputs: The run's plan and token cache, if already opened.
+        inputs: The run's training plan and token cache (tokenized dataset), if already opened.
         resume: The run folder to resume in. None derives the folder from the config.
         stop: The stop flag to poll. None uses signals and the configured deadline.
         standalone: True if this is the command's only run. Only such a run may use WANDB_RUN_ID.
     Returns:
-        The exit code: 0 if finished, 75 or 130 if stopped at a checkpoint from which the same command resumes.
+        The exit code: 0 if finished, 75 if stopped, or 130 if stopped by Ctrl-C. The same command resumes a stopped
+        run.
     Raises:
         UserError: The run cannot start because of its config, data or checkpoints. Nothing was written.
         TrainingError: Training failed. The run folder records the reason.
@@ -64,10 +65,10 @@ def run_training(
         return 0
     check_loggers(config.logging)
     inputs = inputs or RunInputs(build_run_plan(config), open_run_cache(config))
-    active = find_active_job(run_dir)
-    if active is not None and active.settings.chdir:  # make the paths absolute before hydra.job.chdir applies
+    hydra_job = find_active_job(run_dir)
+    if hydra_job is not None and hydra_job.settings.chdir:  # make the paths absolute before hydra.job.chdir applies
         run_dir, inputs = (
-            active.folder,
+            hydra_job.folder,
             RunInputs(inputs.plan, TokenCache(inputs.cache.path.absolute(), inputs.cache.manifest)),
         )
     plan, cache = inputs.plan, inputs.cache
@@ -91,7 +92,7 @@ def run_training(
         stream = build_training_stream(config, cache, plan, runtime)
         stack.callback(stream.close)
         has_user_code = isinstance(config.optim, CustomOptimConfig)
-        with scratch_job(active) if has_user_code else nullcontext():
+        with scratch_job(hydra_job) if has_user_code else nullcontext():
             engine = build_engine(config, runtime, plan)
         shared = build_shared_context(config.evaluation, inputs, runtime, stop)
         folder = stack.enter_context(claim_run_folder(config, run_dir)) if ranks.is_rank_zero else None

@@ -79,11 +79,11 @@ def train_trial(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[i
         return exit_code, folder
     if was_done:
         log_already_finished(folder)
-    run = resolve_run(trial_config.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
+    wandb_run = resolve_run(trial_config.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
     # The folder names a different W&B run if another process finished the trial while this process was starting.
-    if run is not None and (was_done or run != read_run(folder)):
-        upload_records(folder, run, read_history(folder))
-        logger.info(f"{folder}: reported to W&B run {run.id}")
+    if wandb_run is not None and (was_done or wandb_run != read_run(folder)):
+        upload_records(folder, wandb_run, read_history(folder))
+        logger.info(f"{folder}: reported to W&B run {wandb_run.id}")
     return 0, folder
 
 
@@ -91,23 +91,23 @@ def _adjust_run_config(config: RunConfig) -> RunConfig:
     """Adjust the config's `run` section for a sweep trial.
 
     A finished run is skipped instead of rejected. If a trial with different settings already uses `run.name`, the
-    recipe identity (a hash of the config) is appended to the name.
+    config's hash is appended to the name.
     """
-    run, saved_config_path, identity = (
+    run_section, saved_config_path, config_hash = (
         cast("Any", config.run),
         run_folder(config) / CONFIG_FILE,
         recipe_identity(config),
     )
-    if run.on_finished == "refuse":
-        run = dataclasses.replace(run, on_finished="skip")
+    if run_section.on_finished == "refuse":
+        run_section = dataclasses.replace(run_section, on_finished="skip")
     if (
-        run.name
+        run_section.name
         and not config.training.extend
         and saved_config_path.exists()
-        and recipe_identity(load_config(saved_config_path)) != identity
+        and recipe_identity(load_config(saved_config_path)) != config_hash
     ):
-        run = dataclasses.replace(run, name=f"{run.name}-{identity[:8]}")
-    return dataclasses.replace(cast("Any", config), run=run)
+        run_section = dataclasses.replace(run_section, name=f"{run_section.name}-{config_hash[:8]}")
+    return dataclasses.replace(cast("Any", config), run=run_section)
 
 
 def _wait_for_folder(folder: Path) -> None:

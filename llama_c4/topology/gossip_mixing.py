@@ -1,8 +1,9 @@
 """In-place gossip averaging, x ← γ W x + (1 - γ) x, and the consensus distance.
 
-x is the arena: the flat parameter buffer [N, D], with one row for each of the N workers. W is the mixing matrix.
+x is the arena: the flat parameter buffer [N, D], with one row for each of the N workers. W is the mixing matrix, and γ
+in [0, 1] the mixing strength.
 
-Every implementation interpolates towards a target value, x ← x + weight · (target - x). The target is a mean of
+Every implementation interpolates towards a target, x ← x + weight · (target - x). The target is a mean of
 workers, or one worker plus weighted differences. Identical workers therefore stay unchanged (up to the rounding of a
 global mean), and rounding errors in the row sums of W cannot shrink or inflate the parameters over thousands of
 updates. Columns are processed in slices to bound temporary memory.

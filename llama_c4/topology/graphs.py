@@ -87,7 +87,7 @@ class RandomMatching:
 
 
 def build_topology(config: PackedConfig) -> Topology:
-    """Build the topology of a decentralized (packed) run from a validated config."""
+    """Build the topology of a simulated decentralized run from a validated config."""
     return CyclicTopology(1, (NoMixing(),)) if config.num_workers == 1 else TOPOLOGIES[config.name](config)
 
 
@@ -115,7 +115,7 @@ def build_complete(config: PackedConfig) -> Topology:
 
 
 def build_one_peer_ring(config: PackedConfig) -> Topology:
-    """Average worker i with worker i-1 on even t and i+1 on odd t. With two workers, the cycle is 1."""
+    """Average worker i with worker i-1 on even t and i+1 on odd t. With two workers, the period is 1."""
     n = config.num_workers
     return CyclicTopology(n, tuple(dict.fromkeys(_uniform_round(_shifted_peers(n, offset)) for offset in (1, -1))))
 
@@ -134,7 +134,7 @@ def build_one_peer_exponential(config: PackedConfig) -> Topology:
 def build_reciprocal_ring(config: PackedConfig) -> Topology:
     """Average the pairs (0,1), (2,3), … on even t and (1,2), …, (N-1,0) on odd t.
 
-    N must be even. With two workers, the cycle is 1.
+    N must be even. With two workers, the period is 1.
     """
     n = config.num_workers
     even = tuple(i ^ 1 for i in range(n))

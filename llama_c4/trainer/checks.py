@@ -1,4 +1,4 @@
-"""Checks shared by the engines: non-finite losses, rank synchronization and checkpoint tensors."""
+"""Checks shared by the training engines: non-finite losses, rank synchronization and checkpoint tensors."""
 
 from __future__ import annotations
 

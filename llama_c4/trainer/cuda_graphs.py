@@ -2,13 +2,13 @@
 
 Small models are bound by kernel launch overhead, which a graph reduces to a single launch. A graph has static shapes
 and static memory, so batches, learning rates and results are copied in and out. Nearly all updates can be replayed. An
-update runs without the graph if it has a smaller batch, contains ignored labels or was interrupted midway. It also does
-so if an `UpdateObserver` is active for it and the graph contains the optimizer step.
+update runs without the graph if it has a smaller batch, contains ignored labels or was interrupted midway. If the graph
+contains the optimizer step, an update with active measurement hooks (an `UpdateObserver`) also runs without the graph.
 
 A graph contains all micro-steps of an update. It also contains clipping, gossip averaging and the optimizer step if
-these need no host synchronization, which requires torch's fused AdamW. In decentralized training, the topology must
-also repeat after a few updates, because each mixing matrix needs a separate graph. A full-batch update may have
-thousands of micro-batches, so its graph covers only the gradient of one micro-batch.
+these need no host synchronization, which requires torch's fused AdamW. In decentralized training, the sequence of
+mixing matrices must also repeat after a few updates, because each mixing matrix needs a separate graph. A full-batch
+update may have thousands of micro-batches, so its graph covers only the gradient of one micro-batch.
 """
 
 from __future__ import annotations
@@ -202,44 +202,45 @@ class GraphedEngine(AccumulatingEngine):
             ConfigError: Capture failed and the graph runner has no `log`.
             TrainingError: See `Engine.apply`.
         """
-        key, scalars = self.graph_key(update), self.step_scalars(lr, update)
-        is_observed = key is not None and get_active_observer(self.observer, update) is not None
-        results = None if self.is_mid_update or is_observed else self._try_replay(key, scalars, update)
+        graph_key, step_scalars = self.graph_key(update), self.step_scalars(lr, update)
+        is_observed = graph_key is not None and get_active_observer(self.observer, update) is not None
+        results = None if self.is_mid_update or is_observed else self._try_replay(graph_key, step_scalars, update)
         if results is None:
             self.flush_pending()
-            return super().step(scalars, update)
+            return super().step(step_scalars, update)
         self._pending = []
-        if key is None:
-            self.sums = results
-            return super().step(scalars, update)
+        if graph_key is None:
+            self.sums = results  # the accumulated gradients, loss sum and counters
+            return super().step(step_scalars, update)
         loss, norm, clipped = (result.clone() for result in results)
-        self.divergence_check.defer(update, loss, norm, scalars[: loss.numel()])
+        self.divergence_check.defer(update, loss, norm, step_scalars[: loss.numel()])
         return self.build_outcome(update, loss, norm, clipped)
 
-    def _try_replay(self, key: int | None, scalars: Sequence[float], update: Update) -> Any:
-        """Replay the queued micro-steps and, unless `key` is None, the optimizer step.
+    def _try_replay(self, graph_key: int | None, step_scalars: Sequence[float], update: Update) -> Any:
+        """Replay the queued micro-steps and, unless `graph_key` is None, the optimizer step.
 
         Returns:
-            (loss, gradient norm, clipped), or the accumulated sums if `key` is None. None if nothing was replayed.
+            (loss, gradient norm, clipped), or the engine's accumulation state (`sums`) if `graph_key` is None. None if
+            nothing was replayed.
         """
         device = self._runtime.device
-        if key is not None:
+        if graph_key is not None:
             if not len(self._scalars):
-                self._scalars = torch.empty(len(scalars), device=device)
-            host_scalars = torch.tensor(scalars, dtype=torch.float32, pin_memory=device.type == "cuda")
+                self._scalars = torch.empty(len(step_scalars), device=device)
+            host_scalars = torch.tensor(step_scalars, dtype=torch.float32, pin_memory=device.type == "cuda")
             self._scalars.copy_(host_scalars, non_blocking=True)
 
         def run_update(batches: Sequence[Batch]) -> Any:
             self.clear()
             for batch in batches:
                 super(GraphedEngine, self).accumulate(batch, update)
-            if key is None:
+            if graph_key is None:
                 return self.sums
             with self.divergence_check.discard_deferred():
                 outcome = super(GraphedEngine, self).step(self._scalars.unbind(), update)
             return outcome.loss, outcome.grad_norm, outcome.clipped
 
-        return self.graph_runner.replay([batch for batch, _ in self._pending], run_update, key)
+        return self.graph_runner.replay([batch for batch, _ in self._pending], run_update, graph_key)
 
     def state_dict(self) -> dict[str, Any]:
         """Run the queued micro-steps, then return the engine's state."""
@@ -262,7 +263,7 @@ class GraphedSyncEngine(GraphedEngine, SyncEngine):
 
 
 class GraphedPackedEngine(GraphedEngine, PackedEngine):
-    """Decentralized (packed) engine that replays updates from one CUDA graph per mixing matrix."""
+    """Decentralized-training engine that replays updates from one CUDA graph per mixing matrix."""
 
 
 class GraphedFullBatchEngine(FullBatchEngine):

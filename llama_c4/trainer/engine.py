@@ -1,8 +1,7 @@
-"""Interfaces between the training loop, engines, probes and observers.
+"""Interfaces between the training loop, its engines and its callbacks.
 
-An engine implements one update (optimizer step) from micro-batches. Probes are callbacks between updates, and observers
-are hooks within an update. Packed workers are the model replicas of simulated decentralized training, and targets are
-the tokens to predict.
+An engine implements one update (optimizer step) from micro-batches. A `Probe` is a callback between updates, and an
+`UpdateObserver` provides hooks within an update. Workers are the model replicas of simulated decentralized training.
 
 All built-in engines derive from `AccumulatingEngine`. Engines that train a single model also derive from
 `optimizer_step.SingleModelEngine`.
@@ -44,13 +43,13 @@ class Engine(Protocol):
         """
 
     def evaluation_model(self) -> nn.Module:
-        """Return the model to evaluate; for packed workers, their average.
+        """Return the model to evaluate; with several workers, the average of their weights.
 
         Call it only between updates, and do not modify the model.
         """
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield (index, model) for each packed worker that has not diverged; nothing for a single model.
+        """Yield (index, model) for each worker that has not diverged; nothing for a single model.
 
         Each model is valid only until the next model is requested.
         """
@@ -100,8 +99,8 @@ class UpdateObserver(Protocol):
             index: Zero-based index within the update. The same index is observed twice only if the run was killed
                 and resumed from a checkpoint that was saved before this micro-batch.
             gradients: Gradients of the summed loss, valid only during the call.
-            loss_sum: Loss summed over targets, a scalar.
-            num_targets: Number of non-ignored targets.
+            loss_sum: Loss summed over tokens, a scalar.
+            num_targets: Number of tokens whose label is not ignored.
         """
 
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
@@ -117,7 +116,7 @@ class UpdateObserver(Protocol):
 
 
 class Recorder(UpdateObserver, Probe, Protocol):
-    """An update observer that is also a probe and is saved in checkpoints.
+    """Records training statistics, with hooks both within and between updates. Its state is saved in checkpoints.
 
     On resume, `load_state_dict` is called before `begin`, unless the checkpoint was saved without a recorder.
     """
@@ -152,8 +151,8 @@ class AccumulatingEngine:
     Attributes:
         divergence_check: Checks the loss and gradient norm of every update.
         observer: Optional hooks. Set it before the first update.
-        sums: The tensors and Python values accumulated in the current update. After a CUDA graph replay, the
-            replay's result is assigned to it.
+        sums: The accumulation state of the current update, such as gradients, the loss sum and counters. After a CUDA
+            graph replay, the replay's result is assigned to it.
     """
 
     _runtime: Runtime
@@ -171,7 +170,7 @@ class AccumulatingEngine:
         raise NotImplementedError
 
     def flush_pending(self) -> None:
-        """Run any queued micro-steps before the sums are read. Only CUDA graph engines queue micro-steps."""
+        """Run any queued micro-steps before `sums` is read. Only CUDA graph engines queue micro-steps."""
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
         """See `Engine.apply`."""
@@ -203,7 +202,7 @@ class AccumulatingEngine:
         raise NotImplementedError
 
     def clear(self) -> None:
-        """Reset the accumulated sums for the next update."""
+        """Reset the accumulated gradients and losses for the next update."""
         raise NotImplementedError
 
     def state_dict(self) -> dict[str, Any]:

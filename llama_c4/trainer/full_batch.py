@@ -2,11 +2,11 @@
 
 The set is always split into the same micro-batches. The gradient of each micro-batch's summed loss is computed
 separately, passed to the `UpdateObserver` if one is active, and added to the accumulator. The total is divided once by
-the number of targets (non-ignored labels), so micro-batches of different sizes are weighted correctly. The optimizer
+the number of tokens with non-ignored labels, so micro-batches of different sizes are weighted correctly. The optimizer
 step is the same as in the synchronous engine.
 
 With data parallelism, micro-batches are distributed over the ranks and the sums are all-reduced once per update. With
-the fixed-point accumulator, the result is bitwise independent of the number of ranks.
+the fixed-point accumulator (`trainer.accumulator=int64`), the result is bitwise independent of the number of ranks.
 
 A checkpoint can be saved between any two micro-batches. It holds the gradient sum in the accumulator's precision, the
 losses of the completed micro-batches, and a digest of the weights at which they were computed.
@@ -33,10 +33,10 @@ from llama_c4.training_plan import Update
 
 
 class FullBatchEngine(SingleModelEngine):
-    """`Engine` that trains a single model on a fixed set.
+    """`Engine` that trains a single model on the same data in every update.
 
     Attributes:
-        micro_batches: Per-micro-batch losses and target counts of the current update. Between updates, it still
+        micro_batches: Per-micro-batch losses and token counts of the current update. Between updates, it still
             holds the previous update's values.
     """
 
@@ -58,7 +58,7 @@ class FullBatchEngine(SingleModelEngine):
 
         Args:
             accumulator: Sums the micro-batch gradients.
-            num_micro_batches: Number of micro-batches in the fixed set.
+            num_micro_batches: Number of micro-batches per update.
         """
         self._accumulator = accumulator
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
@@ -72,7 +72,7 @@ class FullBatchEngine(SingleModelEngine):
         return loss_sum.detach(), torch.autograd.grad(loss_sum, self._parameters)
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Calibrate the accumulator on the gradients of the run's first micro-batch, before the first update."""
+        """Set the fixed-point accumulator's scale from the first micro-batch's gradients, before the first update."""
         self._accumulator.calibrate(gradients)
 
     @property
@@ -113,7 +113,7 @@ class FullBatchEngine(SingleModelEngine):
         self._accumulator.add(gradients)
 
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """All-reduce the sums, then take one optimizer step."""
+        """All-reduce the gradient and loss sums, then take one optimizer step."""
         self._all_reduce()
         num_missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
         if num_missing:
@@ -134,7 +134,7 @@ class FullBatchEngine(SingleModelEngine):
         self.micro_batches.all_reduce(ranks)
 
     def clear(self) -> None:
-        """Reset the accumulated sums for the next update."""
+        """Reset the accumulated gradients for the next update."""
         self._optimizer.zero_grad(set_to_none=True)
         self._accumulator.clear()
         self._num_dispatched, self._weights_digest = None, None

@@ -1,8 +1,8 @@
 """Lanes: independent runs that are trained together in one process (a pack).
 
-A pack uses a `PackedEngine` without gossip averaging, with one worker per run. A lane presents one of these workers as
-a run. Its state dict has the same format as the synchronous engine's, so a run can be resumed in a pack or standalone,
-regardless of how it started.
+A pack uses the engine of simulated decentralized training (`PackedEngine`) without gossip averaging, with one worker
+(model replica) per run. A lane presents one of these workers as a run. Its state dict has the same format as that of
+the single-model engine, so a run can be resumed in a pack or standalone, regardless of how it started.
 """
 
 from __future__ import annotations
@@ -34,44 +34,47 @@ class Lane:
 
     def select_outcome(self, outcome: StepOutcome) -> StepOutcome:
         """Select this lane's entries from the packed engine's outcome."""
-        k = self.worker
-        return StepOutcome(loss=outcome.loss[k], grad_norm=outcome.grad_norm[k], clipped=outcome.clipped[k])
+        worker = self.worker
+        return StepOutcome(
+            loss=outcome.loss[worker], grad_norm=outcome.grad_norm[worker], clipped=outcome.clipped[worker]
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state in the format of `SyncEngine.state_dict`. Tensors are not copied."""
-        engine, k = self._engine, self.worker
+        engine, worker = self._engine, self.worker
         engine.flush_pending()
         accumulated = None
         if engine.is_mid_update:
             accumulated = {
                 "gradients": self._row(engine.arena.gradients),
-                "loss_sum": engine.loss_sums[k],
-                "num_targets": int(engine.target_counts[k]),
+                "loss_sum": engine.loss_sums[worker],
+                "num_targets": int(engine.target_counts[worker]),
             }
         return {
             "model": self._row(engine.arena.parameters),
-            "optimizer": engine.optimizers.worker_state(k, engine.arena.layout.worker_views),
+            "optimizer": engine.optimizers.worker_state(worker, engine.arena.layout.worker_views),
             "accumulated": accumulated,
         }
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a state saved by a lane or a standalone run. All lanes must be restored to the same position."""
-        engine, k, accumulated = self._engine, self.worker, state["accumulated"]
+        engine, worker, accumulated = self._engine, self.worker, state["accumulated"]
         parameters, gradients = self._row(engine.arena.parameters), self._row(engine.arena.gradients)
         check_tensors("model", state["model"], parameters)
         if accumulated is not None:
             check_tensors("accumulated gradient", accumulated["gradients"], gradients)
-        engine.optimizers.load_worker_state(k, state["optimizer"], engine.arena.layout.worker_views)
+        engine.optimizers.load_worker_state(worker, state["optimizer"], engine.arena.layout.worker_views)
         for name, p in parameters.items():
             p.copy_(state["model"][name])
             if accumulated is None:
                 gradients[name].zero_()
             else:
                 gradients[name].copy_(accumulated["gradients"][name])
-        engine.loss_sums[k] = 0.0 if accumulated is None else accumulated["loss_sum"]
-        engine.target_counts[k] = 0 if accumulated is None else accumulated["num_targets"]
+        engine.loss_sums[worker] = 0.0 if accumulated is None else accumulated["loss_sum"]
+        engine.target_counts[worker] = 0 if accumulated is None else accumulated["num_targets"]
         engine.is_mid_update = accumulated is not None
 
     def _row(self, storage: Tensor) -> dict[str, Tensor]:
+        # `storage` is a flat buffer with one row per worker. Return this worker's row as named views.
         return self._engine.arena.layout.worker_views(storage, self.worker)

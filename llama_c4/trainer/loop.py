@@ -1,7 +1,7 @@
 """The training loop, shared by all engines.
 
-The loop knows nothing about models, optimizers or devices. It feeds micro-batches to an `Engine`, runs the probes
-(callbacks such as validation) between updates, and triggers logging and checkpointing.
+The loop knows nothing about models, optimizers or devices. It feeds micro-batches to an `Engine`, runs callbacks such
+as validation (`Probe` objects) between updates, and triggers logging and checkpointing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
 class Stream(Protocol):
-    """Random access to the training sequences (blocks), in training order."""
+    """Random access to the training sequences, in training order. Identifiers call a sequence a block."""
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences at positions [first, first + count)."""
@@ -32,7 +32,7 @@ class Checkpoints(Protocol):
         """Save the checkpoints that are scheduled after this update, if any."""
 
     def save_recovery(self, progress: Progress) -> object:
-        """Save a recovery checkpoint now."""
+        """Save a recovery checkpoint now: the state needed to resume, even in the middle of an update."""
 
     def save_recovery_if_due(self, progress: Progress) -> None:
         """Save a recovery checkpoint if the save interval has elapsed. The write may finish in the background."""
@@ -42,7 +42,7 @@ class Checkpoints(Protocol):
 
 
 class Logger(Protocol):
-    """Receives training metrics and probe records."""
+    """Receives training metrics and the records that callbacks return."""
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None: ...
     def log_record(self, record: Record) -> None: ...
@@ -67,14 +67,16 @@ def train(
 
     The data position is `progress.sequences`, even mid-update, so a run can resume with a different micro-batch size.
 
-    The loop checks for a stop request after every micro-step and every update; probes check for it while they run. The
-    recovery checkpoint is therefore taken between two micro-steps, between an update and its probes, or between two
-    updates. A resumed run continues from exactly that point.
+    The loop checks for a stop request after every micro-step and every update; callbacks check for it while they run.
+    The recovery checkpoint is therefore taken between two micro-steps, between an update and its callbacks, or between
+    two updates. A resumed run continues from exactly that point.
 
     Args:
         progress: Position to start from. Updated in place.
         micro_batch_size: Sequences per micro-step. The last micro-step of an update may have fewer.
         get_lr: Returns the learning rate of an update.
+        probes: Callbacks to run after updates.
+        stop: Reports a stop request, e.g. from a signal or a time limit.
 
     Returns:
         True if training is complete. False if it was stopped, in which case a recovery checkpoint has been saved unless
@@ -88,15 +90,15 @@ def train(
         if due_probes := [probe for probe in probes if probe.should_measure(update)]:
             with logger.phase("evaluation"):
                 records = [probe.measure(engine, progress) for probe in due_probes]
-            # Log only after all probes have finished, because an interrupted run repeats all of them on resume.
+            # Log only after all callbacks have finished, because an interrupted run repeats all of them on resume.
             for record in filter(None, records):
                 logger.log_record(record)
-        progress.observed = update.number
+        progress.observed = update.number  # the last update whose callbacks have finished
         checkpoints.save_if_due(progress, update)
 
     try:
         with treat_compiler_error_as_stop(lambda: stop.requested):
-            if progress.observed < progress.update:  # the run was stopped before this update's probes finished
+            if progress.observed < progress.update:  # the run was stopped before this update's callbacks finished
                 run_probes_and_save(plan.update(progress.update - 1))
             for update in plan.remaining(progress):
                 # Gradient accumulation.

@@ -1,4 +1,4 @@
-"""Per-micro-batch losses and target counts of a full-batch update, and their files in the run folder.
+"""Per-micro-batch losses and token counts of a full-batch update, and their files in the run folder.
 
     micro_batches/update_00000123.npz    loss_sum float64 [n], num_targets int64 [n]: one row per micro-batch
 
@@ -23,7 +23,7 @@ from llama_c4.runtime.distributed import Ranks
 
 
 class MicroBatchRecords:
-    """The loss sum and the number of targets (non-ignored labels) for each of an update's n micro-batches.
+    """The loss sum and the number of tokens with non-ignored labels for each of an update's n micro-batches.
 
     Attributes:
         loss_sums: float64 [n] on the device; NaN for pending micro-batches.
@@ -50,7 +50,7 @@ class MicroBatchRecords:
         return (self.num_targets >= 0).nonzero()[:, 0].tolist()
 
     def total_targets(self) -> int:
-        """Count the targets of the completed micro-batches."""
+        """Count the tokens of the completed micro-batches."""
         return int(self.num_targets.clamp(min=0).sum())
 
     def total_loss(self) -> Tensor:

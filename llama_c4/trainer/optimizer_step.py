@@ -22,7 +22,7 @@ from llama_c4.training_plan import Update
 
 
 def get_active_observer(observer: UpdateObserver | None, update: Update) -> UpdateObserver | None:
-    """Return the observer if it wants to observe this update, else None."""
+    """Return the observer (the measurement hooks) if it is enabled for this update, else None."""
     return observer if observer is not None and observer.should_observe(update) else None
 
 
@@ -41,9 +41,10 @@ class SingleModelEngine(AccumulatingEngine):
         """Set up the engine.
 
         Args:
-            model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over targets.
+            model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over tokens.
             grad_clip: Maximum gradient norm. If None, the norm is measured but not clipped.
-            micro_batch_shape: [B, T] of a full micro-batch. With torch.compile, only this shape is compiled.
+            micro_batch_shape: (sequences, sequence length) of a full micro-batch. With torch.compile, only this shape
+                is compiled.
         """
         self._model, self._optimizer, self._runtime = model, optimizer, runtime
         self._max_norm = math.inf if grad_clip is None else grad_clip
@@ -52,7 +53,7 @@ class SingleModelEngine(AccumulatingEngine):
         self.clear()
 
     def compute_loss(self, batch: Batch) -> Tensor:
-        """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over targets."""
+        """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over tokens."""
         with self._runtime.autocast():
             loss_sum: Tensor = self._loss_fn(batch.tokens, batch.targets)
         return loss_sum
@@ -63,13 +64,13 @@ class SingleModelEngine(AccumulatingEngine):
     def _optimizer_step(
         self, loss_sum: Tensor, num_targets: int, lrs: Sequence[float | Tensor], update: Update
     ) -> StepOutcome:
-        """Average the accumulated gradient, check for divergence, clip, step the optimizer and clear the sums.
+        """Average the accumulated gradient, check for divergence, clip, step the optimizer and clear the gradient.
 
         For the mean gradient g, the optimizer receives g · min(1, grad_clip / (|g| + 1e-6)).
 
         Args:
-            loss_sum: Loss summed over the update's targets (predicted tokens), a float64 scalar.
-            num_targets: Number of non-ignored targets in the update.
+            loss_sum: Loss summed over the update's tokens, a float64 scalar.
+            num_targets: Number of tokens with non-ignored labels in the update.
             lrs: The learning rate, as a sequence of length 1 (see `step_scalars`).
         """
         (lr,) = lrs
@@ -118,7 +119,7 @@ class SingleModelEngine(AccumulatingEngine):
         }
 
     def _load_model_and_optimizer(self, state: dict[str, Any]) -> None:
-        """Load model and optimizer from a validated state, and clear the accumulated sums."""
+        """Load model and optimizer from a validated state, and clear the accumulated gradient and loss."""
         load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
         self.divergence_check.reset()

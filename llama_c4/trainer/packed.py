@@ -2,7 +2,7 @@
 
 The workers are "packed" into one model with a leading worker axis, whose parameters are views of a flat [N, D] buffer
 (the arena). Worker i has parameters x_i and a local optimizer. The optimizer's direction u_i is computed from the mean
-gradient over the worker's targets (predicted tokens), clipped per worker. With learning rate η, weight decay λ and
+gradient over the worker's tokens, clipped per worker. With learning rate η, weight decay λ and
 mixing matrix W, an update is
 
     awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step with the gradient computed before mixing
@@ -16,7 +16,8 @@ in memory at a time.
 With the `identity` topology nothing is mixed, so a diverged worker is frozen while the others continue. With gossip,
 the non-finite values would spread, so the run ends.
 
-Cattivelli and Sayed, Diffusion LMS strategies, 2010, compare awc and atc as combine-then-adapt and adapt-then-combine.
+awc stands for adapt-while-combine and atc for adapt-then-combine. Cattivelli and Sayed, Diffusion LMS strategies, 2010,
+compare them as combine-then-adapt and adapt-then-combine.
 """
 
 from __future__ import annotations
@@ -55,14 +56,14 @@ This covers exponential topologies of up to 256 workers.
 
 
 class PackedEngine(AccumulatingEngine):
-    """`Engine` that trains N packed workers on batches of shape [N, B, T].
+    """`Engine` that trains N workers on batches of shape [N, B, T]: B sequences of T tokens per worker.
 
     Attributes:
         arena: Parameters and gradients of all workers.
         optimizers: The workers' local optimizers.
         diverged: Indices of the workers that diverged and are frozen.
         loss_sums: Each worker's loss sum in the current update, float64 [N].
-        target_counts: Each worker's number of targets in the current update, float64 [N].
+        target_counts: Each worker's number of non-ignored tokens in the current update, float64 [N].
     """
 
     is_mid_update = False
@@ -88,6 +89,7 @@ class PackedEngine(AccumulatingEngine):
             gamma: Maps a zero-based update index to the mixing strength γ. Workers mix with γW + (1-γ)I.
             scheme: Mix before (awc) or after (atc) the local optimizer step.
             is_mixing: False if the workers are independent runs. A diverged worker then does not stop the others.
+            lrs: Maps the run's learning rate and the update to each worker's learning rate.
             grad_clips: Maximum gradient norm of each worker; None disables clipping.
             micro_batch_shape: [N, B, T] of a full micro-batch. With torch.compile, only this shape is compiled.
             snapshot: Builds a single-worker model for evaluation. Called once, on first use.
@@ -104,11 +106,13 @@ class PackedEngine(AccumulatingEngine):
 
     def _build_forward_passes(self, micro_batch_shape: tuple[int, int, int]) -> list[tuple[int | slice, LossFunction]]:
         """Return (batch rows, loss function) for each forward pass: one batched pass, or one pass per worker."""
-        mode = self._runtime.compile_mode
+        compile_mode = self._runtime.compile_mode
         if self._runtime.batch_workers:
-            return [(slice(None), compile_loss(self.arena.model, shape=micro_batch_shape, mode=mode))]
+            return [(slice(None), compile_loss(self.arena.model, shape=micro_batch_shape, mode=compile_mode))]
         models = self.arena.worker_models()
-        return [(i, compile_loss(model, shape=micro_batch_shape[1:], mode=mode)) for i, model in enumerate(models)]
+        return [
+            (i, compile_loss(model, shape=micro_batch_shape[1:], mode=compile_mode)) for i, model in enumerate(models)
+        ]
 
     @property
     def num_workers(self) -> int:
@@ -154,11 +158,11 @@ class PackedEngine(AccumulatingEngine):
         return self._topology.phase(update.index) if is_capturable else None
 
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """Average each worker's gradient, check for divergence, clip, mix and step, and clear the sums.
+        """Average each worker's gradient, check for divergence, clip, mix and step, and clear the gradients.
 
         Raises:
             TrainingError: A worker diverged under gossip, the last remaining worker diverged, or a worker had only
-                ignored targets. Parameters and optimizer state are unchanged.
+                ignored labels. Parameters and optimizer state are unchanged.
         """
         self._check_target_counts(update)
         loss = self.loss_sums / self.target_counts
@@ -172,7 +176,7 @@ class PackedEngine(AccumulatingEngine):
         scales = compute_clip_scale(norm, self._max_norms) / self.target_counts
         # After a divergence whose check is deferred, optimizer steps are skipped but mixing continues. That is safe,
         # because any later access to the weights raises the divergence error.
-        mixing = self._topology.round(update.index)
+        mixing = self._topology.round(update.index)  # this update's mixing matrix W
         if self._scheme == "awc":
             mix_(self.arena.parameters, mixing, gamma)
         self.optimizers.step(lrs, scales, frozen=self.diverged, skip=self.divergence_check.skip)
@@ -187,7 +191,7 @@ class PackedEngine(AccumulatingEngine):
         return replace(self.build_outcome(update, loss, norm, clipped), diverged=newly_diverged)
 
     def _check_target_counts(self, update: Update) -> None:
-        """Check that every worker has at least one target.
+        """Check that every worker has at least one label that is not ignored.
 
         This synchronizes with the host only if every micro-batch of the update contained an ignored label.
         """
@@ -278,7 +282,7 @@ class PackedEngine(AccumulatingEngine):
     def state_dict(self) -> dict[str, Any]:
         """Return the arena layout, the digest of the mixing matrices, the parameters and the optimizer state.
 
-        Mid-update, the state also holds the accumulated gradients, loss sums and target counts.
+        Mid-update, the state also holds the accumulated gradients, loss sums and token counts.
         """
         self.divergence_check.raise_if_diverged()
         accumulated = None
@@ -328,7 +332,7 @@ class PackedEngine(AccumulatingEngine):
 
     @property
     def sums(self) -> Any:
-        """Loss sums, target counts and flags of the current update. The gradients stay in the arena."""
+        """The update's accumulation state: loss sums, token counts and flags. The gradients stay in the arena."""
         return self.loss_sums, self.target_counts, self.is_mid_update, self._all_have_targets
 
     @sums.setter
@@ -339,7 +343,7 @@ class PackedEngine(AccumulatingEngine):
         return {"gradients": self.arena.gradients, "loss_sums": self.loss_sums, "counts": self.target_counts}
 
     def clear(self) -> None:
-        """Reset the accumulated sums for the next update. Gradients are zeroed in place."""
+        """Reset the accumulation state for the next update. Gradients are zeroed in place."""
         self.arena.clear_gradients()
         # Use float64 so that summing thousands of float32 losses does not lose precision.
         self.loss_sums, self.target_counts = torch.zeros(

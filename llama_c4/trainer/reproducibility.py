@@ -73,6 +73,7 @@ def check_reproducibility(
         max_rechecked: Maximum number of micro-batch losses to recompute; None recomputes all recorded losses.
         is_deterministic: True if the run requests deterministic algorithms.
         stop_requested: Polled before each recomputed loss, and when compilation fails.
+        log: Receives the outcome of the checks, including warnings.
 
     Raises:
         TrainingError: `is_deterministic` is set, but the gradients are not reproducible.
@@ -84,8 +85,8 @@ def check_reproducibility(
     update = plan.update(progress.update)
 
     def load_micro_batch(index: int) -> Batch:
-        first = update.first_block + index * micro_batch_size
-        return stream.batch(first, min(micro_batch_size, update.end_block - first))
+        first_sequence = update.first_block + index * micro_batch_size
+        return stream.batch(first_sequence, min(micro_batch_size, update.end_block - first_sequence))
 
     with treat_compiler_error_as_stop(stop_requested):
         nondeterministic_names = find_nondeterministic_gradients(engine, load_micro_batch(0))
@@ -117,13 +118,13 @@ def check_reproducibility(
 def find_nondeterministic_gradients(engine: FullBatchEngine, batch: Batch) -> list[str]:
     """Compute the gradient twice and return the names of the parameters whose gradients are not bitwise equal."""
     first_gradients = [g.cpu() for g in engine.compute_gradients(batch)[1]]  # offload to save device memory
-    engine.calibrate(first_gradients)
+    engine.calibrate(first_gradients)  # sets the scale of fixed-point gradient accumulation, if it is used
     pairs = zip(engine.parameter_names, first_gradients, engine.compute_gradients(batch)[1], strict=True)
     return [name for name, a, b in pairs if not torch.equal(a.nan_to_num(), b.cpu().nan_to_num())]
 
 
 def read_recorded_losses(engine: FullBatchEngine, progress: Progress, run_dir: Path) -> np.ndarray | None:
-    """Return the recorded micro-batch losses at the current weights, [n] with NaN for missing entries, or None.
+    """Return the recorded micro-batch losses at the current weights, with NaN for missing entries, or None.
 
     If the run completed the next update after saving the checkpoint, that update's file has all losses.
     """

@@ -1,10 +1,10 @@
 """Synchronous engine: standard training of one model, with gradient accumulation and data parallelism.
 
-Gradients are accumulated as sums over targets (predicted tokens), not as micro-batch means. The total is divided by the
-number of non-ignored targets once per update, in the same multiplication that applies clipping. An update therefore
-does not depend on the micro-batch size or on how ignored targets are distributed over micro-batches.
+Gradients are accumulated as sums over tokens, not as micro-batch means. The total is divided by the number of tokens
+with non-ignored labels (`num_targets`) once per update, in the same multiplication that applies clipping. An update
+therefore does not depend on the micro-batch size or on how ignored labels are distributed over micro-batches.
 
-With data parallelism, each rank accumulates over its share of the micro-batches. Gradients, loss sums and target counts
+With data parallelism, each rank accumulates over its share of the micro-batches. Gradients, loss sums and token counts
 are all-reduced once per update, which matches single-process training up to the order of summation.
 """
 
@@ -33,16 +33,16 @@ class SyncEngine(SingleModelEngine):
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Accumulate the gradient of the micro-batch's summed loss. A rank without data gets an empty batch."""
-        completed = self._micro_steps = self._micro_steps or 0
+        completed_micro_steps = self._micro_steps = self._micro_steps or 0
         if len(batch.tokens):
             loss_sum = self.compute_loss(batch)
             loss_sum.backward()
             self._loss_sum += loss_sum.detach()
             self._num_targets += batch.num_targets
-        self._micro_steps = completed + 1  # increment last: a stop signal may interrupt compilation above
+        self._micro_steps = completed_micro_steps + 1  # increment last: a stop signal may interrupt compilation above
 
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """All-reduce the sums, then take one optimizer step."""
+        """All-reduce the gradients and losses, then take one optimizer step."""
         self._all_reduce()
         return self._optimizer_step(self._loss_sum, self._num_targets, scalars, update)
 
@@ -53,7 +53,7 @@ class SyncEngine(SingleModelEngine):
 
     @property
     def sums(self) -> Any:
-        """Gradients, loss sum, target count and micro-step count of the current update."""
+        """The update's accumulation state (gradients, loss sum, token and micro-step counts), for CUDA graph replay."""
         return [p.grad for p in self._model.parameters()], self._loss_sum, self._num_targets, self._micro_steps
 
     @sums.setter
@@ -65,7 +65,7 @@ class SyncEngine(SingleModelEngine):
     def state_dict(self) -> dict[str, Any]:
         """Return the model and the optimizer state.
 
-        If an update is in progress, the state also holds the accumulated gradients, loss sum and target count. All
+        If an update is in progress, the state also holds the accumulated gradients, loss sum and token count. All
         ranks must then call this method: the sums are moved to rank 0, and the other ranks continue from zero.
         """
         self.divergence_check.raise_if_diverged()
@@ -93,7 +93,7 @@ class SyncEngine(SingleModelEngine):
             self._num_targets = accumulated["num_targets"]
 
     def _all_reduce(self) -> None:
-        """Sum gradients, loss sums and target counts across ranks."""
+        """Sum gradients, loss sums and token counts across ranks."""
         ranks = self._runtime.ranks
         if ranks.size == 1:
             return
@@ -106,12 +106,12 @@ class SyncEngine(SingleModelEngine):
         self._num_targets = int(num_targets)
 
     def clear(self) -> None:
-        """Reset the accumulated sums for the next update."""
+        """Reset the accumulation state for the next update."""
         self._micro_steps = None
         self._reset_sums()
 
     def _reset_sums(self) -> None:
-        """Reset the sums. Gradients are set to None if possible, which saves an addition in the next backward pass."""
+        """Reset gradients, loss sum and token count. Gradients become None if possible, which saves an addition."""
         self._optimizer.zero_grad(set_to_none=True)
         if self._runtime.compile_mode in CUDA_GRAPH_MODES:
             for p in self._model.parameters():

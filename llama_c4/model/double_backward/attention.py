@@ -4,12 +4,12 @@ With s = 1/sqrt(K), P = softmax(s q k' + mask), output o = P v, output gradient 
 
     D = P · (G - rowsum(P · G)),   dq = s D k,   dk = s D'q,   dv = P'g.
 
-The double backward maps the cotangents (a, b, e) of (dq, dk, dv) to the gradients of (g, q, k, v):
+The double backward maps the cotangents (incoming gradients) a, b, e of (dq, dk, dv) to the gradients of (g, q, k, v):
 
     X = s (a k' + q b'),   Y = P · (X - n),   n = rowsum(P · X),
     Z = X · (G - rowsum(P · G)) - n G + g e',   S = P · (Z - rowsum(P · Z)),
 
-    g: Y v + P e,   q: s (D b + S k),   k: s (D'a + S'q),   v: Y'g.
+    grad_g = Y v + P e,   grad_q = s (D b + S k),   grad_k = s (D'a + S'q),   grad_v = Y'g.
 
 Queries are processed in slices, and each slice reads only the keys up to its last position. This skips part of the
 masked half of the score matrix and keeps temporaries in cache.

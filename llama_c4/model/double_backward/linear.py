@@ -1,9 +1,10 @@
 """Linear layers and embeddings that skip computing the weight gradient, for Hessian-vector products (HVPs).
 
-H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside `graph_only_gradients`, the weight
-gradient gᵀx (for output gradient g and input x) is therefore replaced by a differentiable placeholder filled with NaN.
-This saves one ninth of an HVP's FLOPs. It is valid only if each weight is a linear function of the parameters.
-Otherwise the second derivative depends on the placeholder's value, and the result is NaN.
+For a loss L with Hessian H, H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside
+`graph_only_gradients`, the weight gradient gᵀx (for output gradient g and input x) is therefore replaced by a
+differentiable placeholder filled with NaN. This saves one ninth of an HVP's FLOPs. It is valid only if each weight is a
+linear function of the parameters. Otherwise the second derivative depends on the placeholder's value, and the result is
+NaN.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Causal self-attention: fused kernels for training, and a reference implementation for higher-order derivatives.
 
 All implementations compute softmax(q kᵀ / sqrt(K) + mask) v per head. The fused implementation is torch's
-scaled_dot_product_attention (SDPA), with an automatically chosen or a forced kernel. The reference implementation uses
-basic tensor operations and can be differentiated any number of times.
+scaled_dot_product_attention (SDPA), with a kernel that torch chooses or that the user selects. The reference
+implementation uses basic tensor operations and can be differentiated any number of times.
 
 Notation: T sequence length, H heads, K head size.
 """
@@ -42,7 +42,7 @@ BACKENDS = {
     "efficient": SDPBackend.EFFICIENT_ATTENTION,
     "math": SDPBackend.MATH,
 }
-"""SDPA kernels that `runtime.attention` can force."""
+"""SDPA kernels that `runtime.attention` can select explicitly."""
 BACKENDS_WITH_MASK = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 """SDPA kernels allowed with a mask. cuDNN is excluded: its query gradients are NaN for some sequence lengths."""
 
@@ -52,17 +52,18 @@ def build_attention(
 ) -> CausalAttention:
     """Return the attention implementation named by `runtime.attention`.
 
-    A forced kernel is used only for inputs of `dtype` with as many queries as keys, as in training. For other inputs,
-    torch chooses the kernel. Such inputs come from measurements in full precision, which CUDA's bfloat16 kernels do not
-    support, and from generation, which has fewer queries than keys.
+    An explicitly selected SDPA kernel is used only for inputs of `dtype` with as many queries as keys, as in training.
+    For other inputs, torch chooses the kernel. Such inputs come from measurements in full precision, which CUDA's
+    bfloat16 kernels do not support, and from generation, which has fewer queries than keys.
 
     Args:
         name: auto, reference, flex, or a key of `BACKENDS`.
         dtype: Matmul dtype during training.
+        head_size: Used only to test an explicitly selected kernel.
         masked: True if attention will be called with a mask, which some kernels do not support.
 
     Raises:
-        ConfigError: The forced kernel fails a forward and backward pass on a small input.
+        ConfigError: The selected kernel fails a forward and backward pass on a small input.
     """
     if name == "reference":
         return reference_attention

@@ -5,10 +5,11 @@ attends to position j if
 
     max(begin(i), i - 128 w) <= j <= i,
 
-where begin(i) is the first position of i's segment, and w is the layer's window in units of 128. A segment is a
-document, or a part of a document that is longer than `model.segment_cap`. A window covers the query and the 128 w
-positions before it, as in the kernels of the NanoGPT speedrun (modded-nanogpt). RoPE positions are not reset at
-document boundaries. Scores depend only on relative positions, so a document gives the same outputs as in isolation.
+where begin(i) is the first position of i's segment, and w is the layer's window in units of 128 positions. A segment is
+a document, but documents longer than `model.segment_cap` tokens are cut into several segments. A window covers the
+query and the 128 w positions before it, as in the kernels of the NanoGPT speedrun (modded-nanogpt). RoPE positions are
+not reset at document boundaries. Scores depend only on relative positions, so a document gives the same outputs as in
+isolation.
 
 Notation: T sequence length.
 """
@@ -52,15 +53,17 @@ def build_layer_masks(
     """
     if is_plain_causal(config) and not first_query and not use_block_mask:
         return (None,)
-    starts = torch.zeros_like(tokens[(0,) * (tokens.dim() - 1)])
+    segment_starts = torch.zeros_like(tokens[(0,) * (tokens.dim() - 1)])
     if config.document_end is not None:
-        starts = find_segment_starts(find_document_starts(tokens, config.document_end), cap=config.segment_cap)
+        segment_starts = find_segment_starts(find_document_starts(tokens, config.document_end), cap=config.segment_cap)
     windows = config.window_blocks or (None,)
     masks = {}
     for window_units in dict.fromkeys(windows):
-        earliest = find_earliest_keys(starts, window=None if window_units is None else WINDOW_UNIT * window_units)
+        earliest_keys = find_earliest_keys(
+            segment_starts, window=None if window_units is None else WINDOW_UNIT * window_units
+        )
         masks[window_units] = (
-            build_block_mask(earliest) if use_block_mask else _dense_mask(earliest, first_query=first_query)
+            build_block_mask(earliest_keys) if use_block_mask else _dense_mask(earliest_keys, first_query=first_query)
         )
     return tuple(masks[window_units] for window_units in windows)
 
@@ -77,9 +80,9 @@ def find_earliest_keys(starts: Tensor, *, window: int | None) -> Tensor:
     return torch.maximum(starts, torch.arange(starts.shape[-1], device=starts.device) - window)
 
 
-def _dense_mask(earliest: Tensor, *, first_query: int) -> Tensor:
-    key = torch.arange(earliest.shape[-1], device=earliest.device)
-    visible = (key <= key[first_query:].unsqueeze(-1)) & (key >= earliest[..., first_query:].unsqueeze(-1))
+def _dense_mask(earliest_keys: Tensor, *, first_query: int) -> Tensor:
+    key = torch.arange(earliest_keys.shape[-1], device=earliest_keys.device)
+    visible = (key <= key[first_query:].unsqueeze(-1)) & (key >= earliest_keys[..., first_query:].unsqueeze(-1))
     return visible if visible.dim() == 2 else visible.unsqueeze(-3)
 
 

@@ -1,7 +1,7 @@
 """Output head and cross-entropy, summed over the non-ignored targets (next-token labels).
 
-The loss is the sum of logsumexp(z) - z_y over targets y ≠ -100, with logits z = E h and output head E. It is computed
-in float32 (float64 for float64 models). Three implementations give the same values and gradients:
+The loss is the sum of logsumexp(z) - z_y over targets y ≠ -100, with logits z = E h, hidden state h and output head E.
+It is computed in float32 (float64 for float64 models). Three implementations give the same values and gradients:
 
 * *plain* materializes all logits, [rows, V], and uses autograd. It can be differentiated any number of times.
 * *chunked* fuses the output head with the loss. It processes chunks of rows in one reused buffer and computes the
@@ -114,6 +114,8 @@ def cross_entropy_sum(
         hidden: Final hidden states, [..., T, C].
         weight: Output head, [V, C]; or [N, V, C] for hidden [N, ..., T, C].
         targets: Labels in [0, V) or -100, [..., T].
+        impl: "plain", "chunked" or "double_backward"; see the module docstring.
+        kernels: The softmax kernels of the chunked implementation, eager or compiled.
         cap: Optional soft cap on the logits.
 
     Returns:
@@ -149,6 +151,7 @@ def chunked_cross_entropy_sum(
         weight: Output head, [V, C] or [N, V, C].
         labels: Target ids, [rows] or [N, rows].
         chunk_rows: Rows of logits to materialize at a time. Workers are processed sequentially.
+        kernels: The softmax kernels, eager or compiled.
 
     Raises:
         RuntimeError: In backward, if `create_graph` is set or backward is called twice.
@@ -229,9 +232,9 @@ def compute_token_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap
     """
     dtype = get_matmul_dtype(hidden.device, weight.dtype)
     with torch.autocast(hidden.device.type, enabled=False):
-        rows, labels, size = hidden.flatten(0, -2), targets.flatten(), CHUNK_ROWS[hidden.device.type]
+        rows, labels, chunk_rows = hidden.flatten(0, -2), targets.flatten(), CHUNK_ROWS[hidden.device.type]
         kernels = EAGER_KERNELS if cap is None else cap.wrap_kernels(EAGER_KERNELS)
-        losses = torch.cat(list(_iter_row_losses(rows, weight, labels, size, dtype, kernels)))
+        losses = torch.cat(list(_iter_row_losses(rows, weight, labels, chunk_rows, dtype, kernels)))
     return losses.masked_fill_(labels == IGNORE_INDEX, torch.nan).view(targets.shape)
 
 
@@ -276,7 +279,7 @@ def _sum_and_gradients(
 
 
 def _cast_operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Cast hidden states and head to the matmul dtype. On CPUs without bfloat16, round to it, then use float32."""
+    """Cast hidden states and head to the matmul dtype. CPUs without bfloat16 get rounded values in float32."""
     states, head = hidden.to(dtype), weight.to(dtype)
     if dtype == torch.bfloat16 and hidden.device.type == "cpu" and not cpu_supports_bfloat16():
         return states.float(), head.float()

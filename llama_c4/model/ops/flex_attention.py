@@ -1,7 +1,7 @@
 """FlexAttention: a compiled block-sparse kernel that skips fully masked blocks of keys.
 
-torch implements its backward pass only on CUDA. The dense mask is never materialized: a sequence of T tokens needs T
-earliest-key indices and (T/128)² block flags.
+torch implements its backward pass only on CUDA. The dense mask is never materialized: a sequence of T tokens needs only
+the index of each query's first visible key, and one flag for each of the (T/128)² blocks.
 
 Notation: B batch size, T sequence length, H heads, K head size.
 """
@@ -27,7 +27,8 @@ def build_block_mask(earliest: Tensor) -> BlockMask:
     `earliest` is non-decreasing, so the first and last query of a block bound the keys that the block attends to.
 
     Args:
-        earliest: [..., T], or [T] if shared by all sequences. `earliest[i]` must not exceed i.
+        earliest: Index of each query's first visible key, [..., T], or [T] if shared by all sequences. `earliest[i]`
+            must not exceed i.
     """
     length = earliest.shape[-1]
     earliest = earliest.to(torch.int32)

@@ -23,22 +23,22 @@ def build_sliced_masks(earliest: Tensor, *, window: int) -> Tensor:
     """Build the per-slice masks in which position i attends to the keys from `earliest[i]` to i.
 
     Args:
-        earliest: Result of `find_earliest_keys`, [..., T].
+        earliest: Index of each query's first visible key, [..., T]; see `find_earliest_keys`.
         window: Window size w.
 
     Returns:
         bool [..., S, 1, Q, 2Q], with columns for the previous and the current slice. For short sequences, a single
         dense mask [..., 1, 1, T, T].
     """
-    length, size = earliest.shape[-1], max(window, MIN_SLICE_LENGTH)
-    if length <= 2 * size:
-        size, lookback = length, 0
+    length, slice_length = earliest.shape[-1], max(window, MIN_SLICE_LENGTH)
+    if length <= 2 * slice_length:
+        slice_length, lookback = length, 0
     else:
-        lookback = size
-    earliest = F.pad(earliest, (0, -length % size)).unflatten(-1, (-1, size))  # [..., S, Q]
-    start = torch.arange(earliest.shape[-2], device=earliest.device).mul_(size).view(-1, 1, 1)
-    query = start + torch.arange(size, device=earliest.device).view(-1, 1)  # [S, Q, 1]
-    key = start + torch.arange(-lookback, size, device=earliest.device)  # [S, 1, Q or 2Q]
+        lookback = slice_length
+    earliest = F.pad(earliest, (0, -length % slice_length)).unflatten(-1, (-1, slice_length))  # [..., S, Q]
+    start = torch.arange(earliest.shape[-2], device=earliest.device).mul_(slice_length).view(-1, 1, 1)
+    query = start + torch.arange(slice_length, device=earliest.device).view(-1, 1)  # [S, Q, 1]
+    key = start + torch.arange(-lookback, slice_length, device=earliest.device)  # [S, 1, Q or 2Q]
     return ((key <= query) & (key >= earliest.unsqueeze(-1))).unsqueeze(-3)
 
 
@@ -55,9 +55,9 @@ def sliced_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor, *, attend: C
     Returns:
         [..., T, H, K_v].
     """
-    length, (size, num_keys) = q.shape[-3], mask.shape[-2:]
-    q, k, v = (_split_into_slices(x, size) for x in (q, k, v))
-    if num_keys > size:
+    length, (slice_length, num_keys) = q.shape[-3], mask.shape[-2:]
+    q, k, v = (_split_into_slices(x, slice_length) for x in (q, k, v))
+    if num_keys > slice_length:
         k, v = (torch.cat((_previous_slices(x), x), dim=-2) for x in (k, v))
     output = attend(q, k, v, mask)
     return output.transpose(-3, -2).flatten(-4, -3)[..., :length, :, :]

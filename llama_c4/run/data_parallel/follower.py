@@ -29,7 +29,7 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
     """Train in lockstep with rank 0.
 
     Returns:
-        The exit code: 0 if finished, 75 or 130 if stopped.
+        The exit code: 0 if finished, 75 if stopped, or 130 if stopped by Ctrl-C.
     Raises:
         TrainingError: Training failed, or another rank has exited.
     """
@@ -40,7 +40,7 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
         engine.load_state_dict(state_dicts["engine"])
         progress.load_state_dict(state_dicts["progress"])
     if isinstance(engine, FullBatchEngine):
-        # Receive the calibration of rank 0's gradient accumulator. None means that rank 0 was stopped.
+        # Receive the scales of rank 0's fixed-point gradient accumulator. None means that rank 0 was stopped.
         if (calibration := ranks.broadcast(None)) is None:
             return EXIT_STOPPED
         (engine.calibration,) = calibration
@@ -54,7 +54,7 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
             get_lr=build_lr_function(config.optim, config.lr_schedule, shared.plan),
             checkpoints=_FollowerCheckpoints(engine, ranks),
             logger=_NullLogger(),
-            probes=build_evaluation_probes(config.topology, config.evaluation, shared),
+            probes=build_evaluation_probes(config.topology, config.evaluation, shared),  # evaluation callbacks
             stop=shared.stop,
         )
         if is_done and config.evaluation.full_at_end:

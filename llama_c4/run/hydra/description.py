@@ -80,7 +80,7 @@ def describe_config(config: RunConfig, *, job_num: int | None = None) -> HydraJo
 
 
 def describe_jobs(runs: Iterable[tuple[RunConfig, Sequence[str], int | None]]) -> list[HydraJob]:
-    """Call `describe_job` for many runs, composing only once for runs that differ only in run settings."""
+    """Call `describe_job` for many runs, composing only once for runs that differ only in training settings."""
     composed: dict[tuple[str, ...], tuple[str, dict[str, str]]] = {}
     jobs = []
     for config, overrides, num in runs:

@@ -5,7 +5,7 @@ Hydra's `run_job` writes into the output directory first, but a run folder may b
 `HydraConfig`, logging and run callbacks. Once the training code holds the lock, it enters `start_job`, which handles
 `.hydra/`, log files, the working directory and job callbacks.
 
-Packed jobs are the jobs of `hydra/launcher=packed`, which trains several runs together in one process.
+With `hydra/launcher=packed`, several jobs train together in one process.
 """
 
 from __future__ import annotations
@@ -128,6 +128,7 @@ def activate_jobs(
 
     Args:
         task: Passed to callbacks as `task_function`.
+        packed: True if the jobs train together in this process.
     Raises:
         ConfigError: A Hydra setting is invalid, or cannot be used by jobs that share a process.
     """
@@ -205,7 +206,7 @@ def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
     All ranks apply `hydra.job.chdir`; the rest happens only on rank 0.
 
     Args:
-        config: The effective settings, after fitting them to the device's memory.
+        config: The effective settings, including any batch size that was lowered to fit the device's memory.
     """
     active = find_active_job(folder)
     if active is None:

@@ -1,1 +1,1 @@
-"""Export runs as datasets, and import published runs and weights."""
+"""Export runs as datasets for publication, and import such runs and their weights."""

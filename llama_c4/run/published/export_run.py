@@ -48,9 +48,10 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
         run_dir: The run folder; an unfinished run is exported up to its current progress.
         to: A new folder, or an earlier dataset export of a run, to which this run is added.
     Raises:
-        CheckpointError: The run is missing or corrupt, has no checkpoint, or consists of independent workers. Also
-            raised if `to` exists but is not a dataset export, or already has this run's subfolder.
-        DataError: The token cache with the fixed set is missing, or `to` has a different fixed set.
+        CheckpointError: The run is missing or corrupt, has no checkpoint, or has several independent models
+            (`topology=identity`). Also raised if `to` exists but is not a dataset export, or already has this run's
+            subfolder.
+        DataError: The tokenized dataset that contains the fixed set is missing, or `to` has a different fixed set.
         TrainingError: The export cannot be written.
     """
     if not (run_dir / "config.yaml").is_file() or not list_checkpoints(run_dir):
@@ -75,14 +76,14 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
 
 def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Path) -> None:
     """Copy a run and its tokenizer to `folder`. Write its fixed set to `fixed_set`, or verify an existing copy."""
-    stored = load_weights(run_dir)
+    stored_weights = load_weights(run_dir)
     if config.data.fixed_tokens is not None:
-        cache = open_trained_cache(config, stored.header.cache_identity, checkpoint=stored.path)
+        cache = open_trained_cache(config, stored_weights.header.cache_identity, checkpoint=stored_weights.path)
         make_fixed_set(fixed_set, cache, FixedSetSpec.from_model(config.model, fixed_tokens=config.data.fixed_tokens))
     files = {"config.json": format_strict_json(dataclasses.asdict(cast("Any", config))).encode()}
     if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
         try:
-            files |= serialize_tokenizer(find_tokenizer(config, stored))
+            files |= serialize_tokenizer(find_tokenizer(config, stored_weights))
         except (DataError, CheckpointError) as error:
             logger.warning(f"exporting without a tokenizer, so the export cannot generate text: {error}")
     copy_run(run_dir, folder)
@@ -104,8 +105,8 @@ def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> N
         raise CheckpointError(f"{to / card.run}: already exists and will not be overwritten; choose another folder")
     staging.mkdir()
     try:
-        set_root = to if (to / "dataset").exists() else staging
-        _write_run(run_dir, config, staging / card.run, fixed_set=set_root / "dataset")
+        fixed_set_parent = to if (to / "dataset").exists() else staging
+        _write_run(run_dir, config, staging / card.run, fixed_set=fixed_set_parent / "dataset")
         text, section = readme.read_bytes() if readme.exists() else b"", format_run_section(staging, card).encode()
         if section not in text:
             text += b"\n" + section

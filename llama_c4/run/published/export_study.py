@@ -1,8 +1,8 @@
 """Export a folder of runs as a dataset of tables: `llama-c4 export FOLDER --as dataset`.
 
     runs.jsonl            one row per run: state, results and the settings that differ between runs
-    recipes.jsonl         one row per recipe (runs that differ only in seed): mean loss, confidence interval and runs
-    records.jsonl         the records of all runs, with `run` as in runs.jsonl
+    recipes.jsonl         one row per configuration (all seeds together): mean loss, confidence interval and runs
+    records.jsonl         the logged metrics of all runs, with `run` as in runs.jsonl
     configs/RUN.yaml      each run's full config
     README.md, SHA256SUMS
 
@@ -60,21 +60,24 @@ def export_study_dataset(folder: Path, to: Path) -> int:
     runs = scan(folder)
     if not runs:
         raise CheckpointError(f"{folder} contains no run folder; `llama-c4 runs` lists the runs")
-    if errors := [error for run in runs for error in run.faults]:
+    if errors := [error for run in runs for error in run.faults]:  # faults: error messages for corrupt files
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
-    keys = find_differing_keys([run.settings for run in runs])
+    differing_keys = find_differing_keys([run.settings for run in runs])
     with create_dataset_export(to, source=folder) as temp_folder:
         (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, _build_recipe_rows(runs, folder))))
-        with (temp_folder / "runs.jsonl").open("wb") as index, (temp_folder / "records.jsonl").open("wb") as records:
+        with (
+            (temp_folder / "runs.jsonl").open("wb") as runs_file,
+            (temp_folder / "records.jsonl").open("wb") as records_file,
+        ):
             for run in runs:
-                name = _get_run_name(run.place, folder)
-                index.write(to_line(_build_run_row(name, run, keys)))
-                records.writelines(to_line({"run": name, **record}) for record in run.records)
-                config = temp_folder / "configs" / f"{name}.yaml"
-                config.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(run.path / "config.yaml", config)
+                name = _get_run_name(run.place, folder)  # place: the run's path as shown to the user
+                runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
+                records_file.writelines(to_line({"run": name, **record}) for record in run.records)
+                config_path = temp_folder / "configs" / f"{name}.yaml"
+                config_path.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(run.path / "config.yaml", config_path)
         title = folder.resolve().name
-        listed_keys = ", ".join(map(escape_markdown, keys)) or "only their seeds and names"
+        listed_keys = ", ".join(map(escape_markdown, differing_keys)) or "only their seeds and names"
         card = README_TEMPLATE.format(header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys)
         (temp_folder / "README.md").write_text(card, encoding="utf-8")
     return 0

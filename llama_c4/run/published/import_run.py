@@ -77,7 +77,7 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
 
 
 def _locate(path: Path) -> tuple[Path | None, int | None]:
-    """Find the published run that a path names, and the checkpoint's step if it names one."""
+    """Find the published run that a path refers to and, if the path is a checkpoint, that checkpoint's step."""
     if is_published(path):
         return path, None
     absolute = path.absolute()

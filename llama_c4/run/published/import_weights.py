@@ -39,8 +39,8 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
     Args:
         files: Number of completed updates → weight file.
         run_dir: The folder for the checkpoints.
-        published: The published run. If another program trained it, it must use the speedrun model (modded-nanogpt
-            record 360).
+        published: The folder of the published run. If another program trained it, it must use the NanoGPT speedrun
+            model (`model=speedrun`).
     Raises:
         CheckpointError: A file is corrupt or holds a different model.
         TrainingError: A checkpoint cannot be written.
