@@ -44,6 +44,7 @@ def compose(*words: str) -> RunConfig:
     reject_hydra_overrides(overrides, "compose()", allowed=RUN_DIRS)
     config = apply_legacy_presets(compose_config(overrides), overrides)
     files = merge_defaults(read_overrides(overrides))[0].files
+    # Skip `_cli`, the Hydra settings of llama_c4's own command line, and sweep files.
     file_keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
     if ignored_keys := sorted(key for key in file_keys - {*RUN_DIRS} if key.startswith("hydra.")):
         logger.warning(

@@ -1,4 +1,4 @@
-"""Prepare the token cache of a run. Does not import torch."""
+"""Prepare the token cache (the tokenized dataset) of a run. Does not import torch."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def run_preparation(
     if isinstance(config.data, TokenFilesConfig) and config.data.files is not None:
         check_segments(Path(config.data.files).expanduser(), config.model)
     context_length = config.model.context_length
-    # Compute only the token budget. Errors that matter only for training should not prevent preparing the data.
+    # Compute only the token budget, which `total_blocks` counts in sequences. Errors that matter only for training
+    # should not prevent preparing the data.
     plan = build_plan(config.training, num_parameters=num_parameters(config.model), context_length=context_length)
     cache = prepare_cache(
         config.data,

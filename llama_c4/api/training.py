@@ -41,6 +41,7 @@ def train(config: RunConfig | DictConfig) -> Path:
     """
     from llama_c4.run.wandb_agent import is_standalone_call, is_sweep_trial, train_trial
 
+    # A standalone call is outside any multirun or active W&B run. A sweep trial is a process started by `wandb agent`.
     config, standalone = to_run_config("train", config), is_standalone_call()
     if standalone and is_sweep_trial(config):
         exit_code, folder = train_trial(config, lambda trial_config: _train_config(trial_config, standalone=True))
@@ -83,7 +84,7 @@ def train_single_run(overrides: Sequence[str]) -> int:
         from llama_c4.run.wandb_agent import is_sweep_trial, run_agent_command
 
         def train(config: RunConfig) -> int:
-            inputs = open_run_inputs(config, overrides)  # missing tokens are reported before torch is imported
+            inputs = open_run_inputs(config, overrides)  # reports a missing token cache before torch is imported
             job = describe_job(config, overrides)
             return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
 
@@ -99,9 +100,13 @@ def train_sweep(overrides: Sequence[str]) -> int:
 
 
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:
-    """Resume a run from its latest checkpoint, and return the exit code. `folder` may also hold a published run.
+    """Resume a run from its latest checkpoint, and return the exit code.
 
     A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved value of that key is ignored.
+
+    Args:
+        folder: A run folder, or a run that was exported as a dataset.
+        overrides: Value overrides of the saved configuration.
 
     Raises:
         CheckpointError: The path is a checkpoint instead of a run folder, or the overrides change a setting that

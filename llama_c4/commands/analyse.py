@@ -65,13 +65,13 @@ def run(args: Namespace) -> int:
     from llama_c4.run.published.import_run import resolve_weights_path
 
     paths, all_overrides = split_paths_and_overrides(args)
-    launch, all_overrides = read_job_settings(args, all_overrides)
+    launch_config, all_overrides = read_job_settings(args, all_overrides)
     analysis_overrides, overrides = ANALYSIS_GROUP.split(all_overrides)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
     settings, at = parse_analysis_config(analysis_overrides), parse_at(args.at)
     paths = [resolve_checkpoint(resolve_weights_path(path, at=at), args.worker) for path in paths]
-    if launch is not None:
-        return _run_as_jobs(paths, settings, overrides, args, at=at, launch=launch)
+    if launch_config is not None:
+        return _run_as_jobs(paths, settings, overrides, args, at=at, launch=launch_config)
     with fast_torch_import():
         from llama_c4.analysis.runner import run_analysis
 
@@ -89,7 +89,11 @@ def _run_as_jobs(
     at: UpdateSelection,
     launch: LaunchConfig,
 ) -> int:
-    """Submit jobs that each measure part of an analysis, and dependent jobs that merge the parts per checkpoint."""
+    """Submit the analyses as jobs, and return the exit code.
+
+    Each checkpoint's analysis is split into independent work units. Once they have finished, a dependent work unit
+    merges their results. `args.on` is the launcher's name, and `at` selects the checkpoints by update.
+    """
     with fast_torch_import():
         from llama_c4.analysis.shares import shares
         from llama_c4.launch.clusters import load_cluster
@@ -100,7 +104,8 @@ def _run_as_jobs(
     measure_units: list[WorkUnit] = []
     merge_units: list[WorkUnit] = []
     for path in paths:
-        for checkpoint, arguments, checkpoint_parts in shares(
+        # `shares` validates each checkpoint and lists its work items: a measurement (`study`) and a `part` of it.
+        for checkpoint, arguments, work_items in shares(
             path, settings, overrides, at=at, worker=args.worker, local_overrides=local_overrides
         ):
             if any(unit.reads == checkpoint for unit in merge_units):  # already listed through another path
@@ -112,12 +117,12 @@ def _run_as_jobs(
             )
             measure_units += [
                 WorkUnit(
-                    label=f"{checkpoint}, {part['study']}, {part['part']}",
+                    label=f"{checkpoint}, {item['study']}, {item['part']}",
                     call=f"{SHARES_MODULE}:measure_part",
-                    arguments=arguments | part,
+                    arguments=arguments | item,
                     reads=checkpoint,
                 )
-                for part in checkpoint_parts
+                for item in work_items
             ]
     stages = {"analyse": measure_units, "results": merge_units}
     return run_work(

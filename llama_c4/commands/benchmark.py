@@ -1,4 +1,8 @@
-"""`llama-c4 benchmark`, `benchmark-packed` and `benchmark-throughput`."""
+"""Benchmark commands.
+
+`llama-c4 benchmark` finds a machine's fastest settings, `benchmark-packed` times simulated decentralized training, and
+`benchmark-throughput` compares model and batch sizes. `args.rest` holds the Hydra overrides.
+"""
 
 from __future__ import annotations
 
@@ -56,13 +60,13 @@ def run_packed(args: Namespace) -> int:
     from llama_c4.profiling.packed_workers import run_packed_benchmark
     from llama_c4.profiling.records import BENCHMARKS_FILE
 
-    numbers = [arg for arg in args.num_workers if "=" not in arg]  # overrides may follow the numbers
-    if invalid := [arg for arg in numbers if not arg.isdecimal() or int(arg) == 0]:
+    worker_counts = [arg for arg in args.num_workers if "=" not in arg]  # overrides may follow the numbers
+    if invalid := [arg for arg in worker_counts if not arg.isdecimal() or int(arg) == 0]:
         raise ConfigError(f"--num-workers {' '.join(invalid)}: expected integers > 0.")
     return run_packed_benchmark(
         [*args.rest, *(arg for arg in args.num_workers if "=" in arg)],
         _build_protocol(args),
-        num_workers=[int(arg) for arg in numbers],
+        num_workers=[int(arg) for arg in worker_counts],
         records=BENCHMARKS_FILE,
         profile=args.profile,
     )
@@ -84,7 +88,9 @@ def run_throughput(args: Namespace) -> int:
 def _add_timing_options(parser: ArgumentParser, *, profiled: str = "") -> None:
     """Add the options that control how each candidate configuration is timed.
 
-    If `profiled` is given, also add `--profile`. It describes the profiled candidates in that option's help.
+    Args:
+        parser: The command's parser.
+        profiled: The candidates that `--profile` traces, as a phrase for its help. If empty, `--profile` is not added.
     """
     parser.add_argument("--real", action="store_true", help="use the prepared token cache instead of random tokens")
     help_text = "time limit per candidate, in minutes; default: 10"
@@ -99,10 +105,15 @@ def _add_timing_options(parser: ArgumentParser, *, profiled: str = "") -> None:
 
 
 def _build_protocol(args: Namespace, extra_options: Mapping[str, float] | None = None) -> TimingProtocol:
-    """Validate the timing options and build the protocol. The values of `extra_options` must be positive too."""
+    """Validate the timing options and collect them in a `TimingProtocol`.
+
+    Args:
+        args: The parsed arguments.
+        extra_options: Flag → value, for other options that must be positive.
+    """
     names = ("warmup", "windows", "updates", "limit_minutes")
-    numbers = {f"--{name.replace('_', '-')}": getattr(args, name) for name in names} | dict(extra_options or {})
-    if errors := [f"{name}={value}: expected a number > 0." for name, value in numbers.items() if not value > 0]:
+    option_values = {f"--{name.replace('_', '-')}": getattr(args, name) for name in names} | dict(extra_options or {})
+    if errors := [f"{name}={value}: expected a number > 0." for name, value in option_values.items() if not value > 0]:
         raise ConfigError(*errors)
     from llama_c4.config.composition.hydra_node import reject_hydra_overrides
     from llama_c4.profiling.protocol import TimingProtocol

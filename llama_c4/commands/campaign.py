@@ -41,9 +41,9 @@ def run(args: Namespace) -> int:
 
     return run_campaign(
         args.path,
-        on=args.on,
+        on=args.on,  # the launcher's name
         folder=args.folder,
-        rates=args.rate,
+        rates=args.rate,  # throughputs in tokens per second, for the time estimate
         dry_run=args.dry_run,
         overrides=args.rest,
     )

@@ -19,8 +19,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--ask", metavar="QUESTION", help="preregister a research question before the first run has finished"
     )
-    text = "use this known standard deviation across seeds instead of estimating it"
-    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
+    help_text = "use this known standard deviation across seeds instead of estimating it"
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)
     parser.add_argument("--json", action="store_true", help="print the summary as JSON")
     add_format(parser)
     add_pairing(parser)
@@ -36,7 +36,7 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
-    table = load_table(args, [args.folder])
+    table = load_table(args, [args.folder])  # None unless the path is a file of final losses
     if args.ask is not None:
         if table is not None:
             raise ConfigError(f"--ask: {args.folder} is a table of finished runs. Pass the folder of a planned study.")
@@ -45,7 +45,7 @@ def run(args: Namespace) -> int:
         write_question(args.folder, args.ask)
         logger.info(f"Question recorded. When the runs have finished: llama-c4 card {quote_path(args.folder)}")
         return 0
-    if table is None:
+    if table is None:  # `noise` and `sd` below are the standard deviation of the loss across seeds
         studies = read_studies(args.folder, noise=args.noise, paired=args.paired)
     else:
         studies = [Study("", (), table=table, sd=args.noise, paired=args.paired)]

@@ -64,8 +64,8 @@ def add_overrides(
 
 def add_config_dir(parser: ArgumentParser) -> None:
     """Add `--config-dir`. Its folders are prepended to the overrides before the command runs."""
-    text = "add a config directory laid out like conf/; experiment=mine then selects DIR/experiment/mine.yaml"
-    parser.add_argument("--config-dir", "-cd", action="append", default=[], metavar="DIR", help=text)
+    help_text = "add a config directory laid out like conf/; experiment=mine then selects DIR/experiment/mine.yaml"
+    parser.add_argument("--config-dir", "-cd", action="append", default=[], metavar="DIR", help=help_text)
 
 
 def format_config_dirs(args: Namespace) -> list[str]:
@@ -82,7 +82,7 @@ def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) ->
 
 
 def add_checkpoint_argument(parser: ArgumentParser, *, or_weights: bool = False) -> None:
-    """Add the run or checkpoint that a command reads as the positional `path`."""
+    """Add the positional `path`: a run or checkpoint, or with `or_weights` also a safetensors file."""
     weights_help = "; or a .safetensors file next to its run's config.yaml" if or_weights else ""
     parser.add_argument("path", type=resolve_run_path, metavar="RUN_OR_CHECKPOINT", help=CHECKPOINT_HELP + weights_help)
 
@@ -91,21 +91,21 @@ def add_launcher_options(parser: ArgumentParser) -> None:
     """Add the options that distribute work on several checkpoints across jobs."""
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
-    text = "split the work into N jobs of the launcher (hydra/launcher=NAME); default: one per checkpoint"
-    parser.add_argument("--jobs", type=int, metavar="N", help=text)
+    help_text = "split the work into N jobs of the launcher (hydra/launcher=NAME); default: one per checkpoint"
+    parser.add_argument("--jobs", type=int, metavar="N", help=help_text)
 
 
 def add_statistics_options(parser: ArgumentParser) -> None:
     """Add `--tie`, `--noise` and `--json`, for commands that compare losses statistically."""
-    text = "equivalence margin: smaller loss differences count as ties, in nats per target; default: 0.005"
-    parser.add_argument("--tie", type=parse_positive_nats, default=0.005, metavar="NATS", help=text)
-    text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
-    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
+    help_text = "equivalence margin: smaller loss differences count as ties, in nats per target; default: 0.005"
+    parser.add_argument("--tie", type=parse_positive_nats, default=0.005, metavar="NATS", help=help_text)
+    help_text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
 def parse_positive_nats(text: str) -> float:
-    """Parse a positive, finite number of nats, as an argparse type."""
+    """Parse a positive, finite loss difference in nats, as an argparse type."""
     try:
         value = float(text)
     except ValueError:
@@ -136,10 +136,10 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     if args.jobs is not None and args.jobs < 1:
         raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
     launcher_overrides, other_overrides = split_launcher_overrides(overrides, args.on)
-    args.on, resources = select_work_launcher(launcher_overrides, args.on) if launcher_overrides else (None, None)
-    if resources is None and args.jobs is not None:
+    args.on, launch_config = select_work_launcher(launcher_overrides, args.on) if launcher_overrides else (None, None)
+    if launch_config is None and args.jobs is not None:
         raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {LAUNCHER_HINT}.")
-    return resources, other_overrides
+    return launch_config, other_overrides
 
 
 def resolve_run_path(name: str) -> Path:
@@ -177,7 +177,14 @@ def suggest_override(flag: str, argv: Sequence[str]) -> str:
 
 
 def check_keys(command: str, overrides: Sequence[str], keys: tuple[str, ...], *other_allowed: str) -> None:
-    """Reject overrides that do not start with one of `keys`. The message also lists `other_allowed` as valid."""
+    """Reject overrides of settings that a command must take from the run.
+
+    Args:
+        command: The command's name, for messages.
+        overrides: The overrides to check.
+        keys: The allowed key prefixes, such as `runtime.`.
+        other_allowed: Further keys that the message lists as valid; the caller handles their overrides.
+    """
     rejected = [o for o in overrides if not o.lstrip("+").startswith(keys)]
     if rejected:
         allowed = ", ".join([*other_allowed, *(f"{key}*" if key.endswith(".") else key for key in keys)])
@@ -189,7 +196,12 @@ def check_keys(command: str, overrides: Sequence[str], keys: tuple[str, ...], *o
 def resolve_checkpoint(path: Path, worker: int | None) -> Path:
     """Validate a run or checkpoint path and return the path to read.
 
-    For a published run (a dataset export), return the run folder that links to its files.
+    For a run that was exported as a dataset (`llama-c4 export --as dataset`), return a run folder that links to its
+    files.
+
+    Args:
+        path: A run folder or checkpoint.
+        worker: The index of one model replica of a simulated decentralized run, or None.
 
     Raises:
         CheckpointError: The checkpoint does not exist.

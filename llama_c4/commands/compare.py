@@ -1,4 +1,4 @@
-"""`llama-c4 compare`: test loss differences between recipes (configurations, each run with one or more seeds)."""
+"""`llama-c4 compare`: test loss differences between configurations, each run with one or more seeds."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ def run(args: Namespace) -> int:
     paths = [resolve_run_path(arg) for arg in args.rest]
     if missing := [path for path in paths if not path.exists()]:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
-    study = load_table(args, paths) or read_final_losses(paths)
-    comparison = compare(study, tie=args.tie, noise=args.noise, paired=args.paired)
+    final_losses = load_table(args, paths) or read_final_losses(paths)
+    # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
+    comparison = compare(final_losses, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:
         results = build_table(comparison)
         print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)

@@ -1,6 +1,7 @@
 """Options shared by the statistics commands: loss tables, output format and pairing.
 
-A loss table is a file with one final loss per run. A recipe is a configuration apart from its seeds.
+A *loss table* is a file with one final loss per run. In option names and help, a *recipe* is a configuration without
+its seeds.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, or one loss table 
 def add_table_options(parser: ArgumentParser) -> None:
     """Add one option per field of `TableOptions`."""
     group = parser.add_argument_group("loss tables", "Columns with common names are detected without these options.")
-    text = "group runs by this column; repeat it for several hyperparameters"
-    group.add_argument("--recipe-column", action="append", metavar="NAME", help=text)
+    help_text = "group runs by this column; repeat it for several hyperparameters"
+    group.add_argument("--recipe-column", action="append", metavar="NAME", help=help_text)
     group.add_argument("--seed-column", metavar="NAME", help="read seeds from this column")
     group.add_argument("--loss-column", metavar="NAME", help="read final losses from this column")
     group.add_argument("--status-column", metavar="NAME", help="skip runs that this column marks failed or unfinished")
-    text = f"reject tables with more than N runs; default: {MAX_RUNS}"
-    group.add_argument("--max-table-runs", type=_parse_positive_int, metavar="N", help=text)
+    help_text = f"reject tables with more than N runs; default: {MAX_RUNS}"
+    group.add_argument("--max-table-runs", type=_parse_positive_int, metavar="N", help=help_text)
 
 
 def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = None) -> LossTable | None:
@@ -40,7 +41,8 @@ def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = Non
     Args:
         args: Parsed arguments, including those of `add_table_options`.
         paths: Run folders, or one table.
-        over: The name of a hyperparameter. If the table has such a column, recipe names include `NAME=VALUE`.
+        over: The swept hyperparameter given to `--over`. If the table has a column of that name, the configurations'
+            labels include `NAME=VALUE`.
 
     Raises:
         DataError: The table is invalid or not the only path, or a table option was given without a table.
@@ -67,8 +69,8 @@ def _parse_positive_int(text: str) -> int:
 
 def add_format(parser: ArgumentParser) -> None:
     """Add `--format` to a command that also has `--json`."""
-    text = "print the results as a table for a paper or spreadsheet, with a description of the method"
-    parser.add_argument("--format", choices=("markdown", "csv", "latex"), help=text)
+    help_text = "print the results as a table for a paper or spreadsheet, with a description of the method"
+    parser.add_argument("--format", choices=("markdown", "csv", "latex"), help=help_text)
 
 
 def check_format(args: Namespace) -> None:
@@ -80,7 +82,7 @@ def check_format(args: Namespace) -> None:
 def add_pairing(parser: ArgumentParser) -> None:
     """Add `--paired` and `--unpaired`. Both set `paired`, which defaults to None."""
     group = parser.add_mutually_exclusive_group()
-    text = "use a paired t-test on the seeds that both recipes have; default: chosen automatically from the runs"
-    group.add_argument("--paired", action="store_const", const=True, help=text)
-    text = "use an unpaired test on all runs, ignoring their seeds"
-    group.add_argument("--unpaired", action="store_const", const=False, dest="paired", help=text)
+    help_text = "use a paired t-test on the seeds that both recipes have; default: chosen automatically from the runs"
+    group.add_argument("--paired", action="store_const", const=True, help=help_text)
+    help_text = "use an unpaired test on all runs, ignoring their seeds"
+    group.add_argument("--unpaired", action="store_const", const=False, dest="paired", help=help_text)

@@ -43,10 +43,10 @@ def add_arguments(parser: ArgumentParser) -> None:
         "more runs or checkpoints, and overrides of evaluation.*, runtime.* or data.cache_dir; all other settings come "
         "from the run",
     )
-    text = "evaluate only the validation subset that is used after each epoch, instead of the whole split"
-    parser.add_argument("--subset", action="store_true", help=text)
-    text = "in packed (decentralized) runs, evaluate only worker K (counted from 0); default: as during training"
-    parser.add_argument("--worker", type=int, metavar="K", help=text)
+    help_text = "evaluate only the validation subset that is used after each epoch, instead of the whole split"
+    parser.add_argument("--subset", action="store_true", help=help_text)
+    help_text = "in packed (decentralized) runs, evaluate only worker K (counted from 0); default: as during training"
+    parser.add_argument("--worker", type=int, metavar="K", help=help_text)
     add_launcher_options(parser)
 
 
@@ -59,11 +59,11 @@ def run(args: Namespace) -> int:
         ConfigError: An override is invalid.
     """
     paths, all_overrides = split_paths_and_overrides(args)
-    launch, overrides = read_job_settings(args, all_overrides)
+    launch_config, overrides = read_job_settings(args, all_overrides)
     check_keys(args.command, overrides, EVALUATION_KEYS)
     paths = [resolve_checkpoint(path, args.worker) for path in paths]
-    if launch is not None:
-        return _run_as_jobs(paths, overrides, args, launch)
+    if launch_config is not None:
+        return _run_as_jobs(paths, overrides, args, launch_config)
     for path in paths:
         evaluate(str(path), overrides, is_subset=args.subset, worker=args.worker)
     return 0
@@ -79,7 +79,7 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
     units = []
     for path in paths:
         run = open_run(path, overrides, local_overrides=local_overrides)
-        run.take(args.worker)
+        run.take(args.worker)  # load the weights and build the validator now, to fail before submitting
         _build_validator(run)
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
         units.append(WorkUnit(label=str(run.path), call=f"{__name__}:evaluate", arguments=arguments, reads=run.path))
@@ -101,7 +101,15 @@ def _build_validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda
 
 
 def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | None) -> str:
-    """Evaluate one checkpoint, print and record the loss, and return the printed line. See `run` for the errors."""
+    """Evaluate one checkpoint, print and record the loss, and return the printed line. See `run` for the errors.
+
+    Args:
+        path: A run folder, checkpoint or safetensors file.
+        overrides: Overrides of the keys in `EVALUATION_KEYS`.
+        is_subset: Evaluate only the fixed validation subset that training uses after each epoch.
+        worker: The model replica to evaluate in a simulated decentralized run. None evaluates the same models as
+            training did.
+    """
     with fast_torch_import():
         from llama_c4.checkpoint.validation_sums import write_validation_sums
         from llama_c4.data.preparation.progress import PreparationDisplay
@@ -112,19 +120,21 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         from llama_c4.runtime.atomic_io import append_json_line
 
     run = open_run(Path(path), overrides)
-    config, cache, checkpoint = run.config, run.cache, run.state
+    config, cache, checkpoint = run.config, run.cache, run.state  # `state` is None for a weights-only file
     evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
-    selection = ValidationScope() if checkpoint is None else select_validated_models(config.topology, config.evaluation)
-    workers = [(i, i) for i in run.weights.workers] if selection.per_worker and worker is None else []
+    validated_models = (
+        ValidationScope() if checkpoint is None else select_validated_models(config.topology, config.evaluation)
+    )
+    workers = [(i, i) for i in run.weights.workers] if validated_models.per_worker and worker is None else []
     batch_counter = count()
 
     def begin_batch() -> bool:
         """Update the progress display before each batch. This is the validator's stop callback; it never stops."""
-        length = validator.context_length
-        total = len(validator.subset_indices) * length if is_subset else cache.validation.num_tokens - 1
-        total *= len(workers) + (selection.mean_model or worker is not None)
-        tokens = min(total, next(batch_counter) * config.evaluation.batch_size * length)
-        display.update(tokens=tokens, fraction=tokens / total)
+        context_length = validator.context_length
+        total_tokens = len(validator.subset_indices) * context_length if is_subset else cache.validation.num_tokens - 1
+        total_tokens *= len(workers) + (validated_models.mean_model or worker is not None)
+        tokens = min(total_tokens, next(batch_counter) * config.evaluation.batch_size * context_length)
+        display.update(tokens=tokens, fraction=tokens / total_tokens)
         return False
 
     validator = _build_validator(run, begin_batch)
@@ -135,9 +145,9 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
 
     with PreparationDisplay(enabled=True) as display:
         display.start("evaluation")
-        mean = compute_loss(worker) if worker is not None or selection.mean_model else None
+        model_result = compute_loss(worker) if worker is not None or validated_models.mean_model else None
         result = summarize_validation(
-            mean, validate_workers(compute_loss, workers, are_independent=not selection.mean_model)
+            model_result, validate_workers(compute_loss, workers, are_independent=not validated_models.mean_model)
         )
     if worker is not None:
         result["worker"] = worker
@@ -147,8 +157,8 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     if evaluations_file is not None and checkpoint is not None:
         record = _build_record(result, checkpoint, config.evaluation.batch_size, scope, cache.identity)
         append_json_line(evaluations_file, to_strict(record))
-        if mean is not None and worker is None and not is_subset:
-            write_validation_sums(evaluations_file.parent, checkpoint.position.update, mean.sums)
+        if model_result is not None and worker is None and not is_subset:
+            write_validation_sums(evaluations_file.parent, checkpoint.position.update, model_result.sums)
     return line
 
 
@@ -176,13 +186,13 @@ def _format_result(result: dict[str, Any], path: Path, position: str, scope: str
 
 
 def _build_record(
-    result: dict[str, Any], stored: StoredWeights, batch_size: int, scope: str, cache_identity: str
+    result: dict[str, Any], checkpoint: StoredWeights, batch_size: int, scope: str, cache_identity: str
 ) -> dict[str, Any]:
     return {
         "kind": "evaluation",
         "scope": scope,
-        "state": stored.path.name,
-        "update": stored.position.update,
+        "state": checkpoint.path.name,
+        "update": checkpoint.position.update,
         **result,
         "batch_size": batch_size,
         "cache_identity": cache_identity,

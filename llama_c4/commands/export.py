@@ -42,7 +42,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    if args.form != "dataset":
+    if args.form != "dataset":  # `form` is the value of --as
         return _export_weights(
             args.path, args.to, args.form, tokenizer=args.tokenizer, worker=args.worker, update=args.update
         )
@@ -65,7 +65,16 @@ def run(args: Namespace) -> int:
 def _export_weights(
     path: Path, destination: Path, file_format: str | None, *, tokenizer: bool, worker: int | None, update: int | None
 ) -> int:
-    """Write model.safetensors, the configuration and optionally the tokenizer.
+    """Write model.safetensors, the configuration and optionally the tokenizer, and return the exit code.
+
+    Args:
+        path: A run folder or checkpoint.
+        destination: The folder to create.
+        file_format: `transformers` or `safetensors`. None selects `transformers` for a Llama, else `safetensors`.
+        tokenizer: Also export the tokenizer.
+        worker: The model replica to export from a simulated decentralized run. None exports the replicas' mean.
+        update: Reconstruct the weights after this optimizer step from a checkpoint and the saved weight changes. None
+            exports the checkpoint's weights.
 
     Raises:
         CheckpointError: The checkpoint does not exist, the run has independent workers and none is selected, the
@@ -90,40 +99,40 @@ def _export_weights(
         from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
 
     if update is None:
-        stored = load_weights(path)
+        checkpoint = load_weights(path)
     else:
         rebuilt = rebuild_weights(path, update)
-        stored = replace(rebuilt.base, weights=rebuilt.weights)
-    for error in stored.skipped_errors:
+        checkpoint = replace(rebuilt.base, weights=rebuilt.weights)
+    for error in checkpoint.skipped_errors:
         logger.warning(f"skipped a checkpoint: {error}")
-    config = parse_config(stored.header.config, source=stored.path)
-    check_model_selection(config.topology, worker, source=stored.path)
+    config = parse_config(checkpoint.header.config, source=checkpoint.path)
+    check_model_selection(config.topology, worker, source=checkpoint.path)
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
-    saved_tokenizer = find_tokenizer(config, stored) if tokenizer else None
+    saved_tokenizer = find_tokenizer(config, checkpoint) if tokenizer else None
     file_format = file_format or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
     if file_format == "safetensors":
-        files = {CONFIG_FILE: stored.header.config.encode()} | (
+        files = {CONFIG_FILE: checkpoint.header.config.encode()} | (
             serialize_tokenizer(saved_tokenizer) if saved_tokenizer else {}
         )
-        export_safetensors(stored.select(worker), destination, files=files)
+        export_safetensors(checkpoint.select(worker), destination, files=files)
     else:
-        if saved_tokenizer and saved_tokenizer.is_whole is False:
+        if saved_tokenizer and saved_tokenizer.is_whole is False:  # its added tokens were not used
             logger.info(
                 f"{config.data.cache_dir} was prepared without the tokenizer's added tokens, so the model has never "
                 "seen them. The transformers tokenizer does produce them, for example for runs of spaces."
             )
         export_hugging_face(
-            dict(stored.select(worker)),
+            dict(checkpoint.select(worker)),
             require_llama(config.model, "the transformers format", hint="Use --as safetensors"),
             destination,
             tokenizer_json=saved_tokenizer.data if saved_tokenizer else None,
             eos_token=saved_tokenizer.eos_token if saved_tokenizer else None,
             eos_id=saved_tokenizer.eos_id if saved_tokenizer else None,
-            run_config=stored.header.config,
+            run_config=checkpoint.header.config,
         )
-    worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if stored.workers else ""
-    logger.info(f"wrote {destination}: the weights of {stored.path} ({stored.position}{worker_label})")
+    worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if checkpoint.workers else ""
+    logger.info(f"wrote {destination}: the weights of {checkpoint.path} ({checkpoint.position}{worker_label})")
     if update is not None and rebuilt.num_applied:
         logger.info(
             f"reconstructed the weights after update {update} from that checkpoint and {rebuilt.num_applied} stored "

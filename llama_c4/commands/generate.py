@@ -67,23 +67,23 @@ def run(args: Namespace) -> int:
         UserError: The checkpoint, worker or cache does not exist, the model was not trained on text, or an override is
             invalid.
     """
-    text, overrides = args.text, args.rest
-    if _OVERRIDE_PATTERN.match(text):
-        text, overrides = "", [text, *overrides]
+    prompt, overrides = args.text, args.rest
+    if _OVERRIDE_PATTERN.match(prompt):
+        prompt, overrides = "", [prompt, *overrides]
     if extra_text := [arg for arg in overrides if not _OVERRIDE_PATTERN.match(arg)]:
-        raise ConfigError(f"{' '.join([text, *extra_text])}: expected a single prompt. Put it in quotes.")
+        raise ConfigError(f"{' '.join([prompt, *extra_text])}: expected a single prompt. Put it in quotes.")
     check_keys(args.command, overrides, GENERATION_KEYS)
     sampling = Sampling(tokens=args.tokens, temperature=args.temperature, top_k=args.top_k, seed=args.seed)
     path = resolve_checkpoint(args.path, args.worker)
     with fast_torch_import():
         from llama_c4.run.inference import load_with_overrides
 
-    pieces = load_with_overrides(path, args.worker, overrides).stream(text, **asdict(sampling))
+    text_chunks = load_with_overrides(path, args.worker, overrides).stream(prompt, **asdict(sampling))
     unsafe_characters = _CONTROL_CHARACTERS if sys.stdout.isatty() else _NO_MATCH
-    print(text, end="", flush=True)
+    print(prompt, end="", flush=True)
     try:
-        for piece in pieces:
-            print(unsafe_characters.sub("\N{REPLACEMENT CHARACTER}", piece), end="", flush=True)
+        for chunk in text_chunks:
+            print(unsafe_characters.sub("\N{REPLACEMENT CHARACTER}", chunk), end="", flush=True)
     finally:
         print(flush=True)
     return 0

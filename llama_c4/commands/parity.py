@@ -1,4 +1,4 @@
-"""`llama-c4 parity`: check that the implementations agree numerically."""
+"""`llama-c4 parity`: check that alternative implementations, such as compiled and eager, agree numerically."""
 
 from __future__ import annotations
 

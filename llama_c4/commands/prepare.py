@@ -1,4 +1,4 @@
-"""`llama-c4 prepare`: build the token cache that a configuration needs. Does not import torch."""
+"""`llama-c4 prepare`: build the token cache (tokenized dataset) of a configuration. Does not import torch."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
     cache_override = f"data.cache_dir={to_hydra_value(compose_config(overrides).data.cache_dir)}"
     data_overrides = [arg for arg in overrides if arg.startswith(("data=", "data.", "model.vocab_size="))]
     other_overrides = [arg for arg in overrides if arg not in data_overrides]
-    expected, candidates = compute_identity(overrides), []
+    expected_identity, candidates = compute_identity(overrides), []
     # Try both with an explicit data.cache_dir, which supplies the data settings, and with the default path.
     for prefix in ([cache_override], []):
         candidate = [
@@ -86,16 +86,16 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
         ]
         for arg in data_overrides:
             shorter = [other for other in candidate if other != arg]
-            candidate = shorter if compute_identity(shorter) == expected else candidate
+            candidate = shorter if compute_identity(shorter) == expected_identity else candidate
         candidates.append(candidate)
     return min(
-        (candidate for candidate in candidates if compute_identity(candidate) == expected),
+        (candidate for candidate in candidates if compute_identity(candidate) == expected_identity),
         key=lambda candidate: len(" ".join(candidate)),
     )
 
 
 def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
-    """Add overrides that shrink the budget, and if needed the batch and warm-up, to fit the cache."""
+    """Add overrides that shrink the token budget, and if needed the batch and warm-up, to fit the cached data."""
     from llama_c4.config.compose import compose_config
     from llama_c4.config.workers import num_data_shards
     from llama_c4.data.cache import TokenCache
@@ -103,29 +103,31 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     from llama_c4.run.estimate import build_run_plan
 
     config = compose_config(overrides)
-    if config.data.fixed_tokens is not None:  # training repeats the fixed set, which the cache contains
+    if config.data.fixed_tokens is not None:  # training repeats a fixed subset, so any budget fits
         return overrides
-    cache, length = TokenCache.open(Path(config.data.cache_dir)), config.model.context_length
-    workers = num_data_shards(config.topology)
-    usable_blocks = count_usable_blocks(cache, config.data, length)
-    if not usable_blocks and cache.train.num_blocks(length):  # smaller than one shuffle group of loader v2
+    cache, context_length = TokenCache.open(Path(config.data.cache_dir)), config.model.context_length
+    num_batch_shards = num_data_shards(config.topology)
+    usable_sequences = count_usable_blocks(cache, config.data, context_length)  # a block is one training sequence
+    if not usable_sequences and cache.train.num_blocks(context_length):  # too small for loader v2's shuffle
         overrides = [*overrides, "loader=v1"]
         config = compose_config(overrides)
-        usable_blocks = count_usable_blocks(cache, config.data, length)
-    usable_blocks -= usable_blocks % workers
+        usable_sequences = count_usable_blocks(cache, config.data, context_length)
+    usable_sequences -= usable_sequences % num_batch_shards
     try:
-        if not usable_blocks or build_run_plan(config).total_blocks <= usable_blocks:
+        if not usable_sequences or build_run_plan(config).total_blocks <= usable_sequences:
             return overrides
     except ConfigError:  # `train` will report it
         return overrides
     other_overrides = [arg for arg in overrides if arg.partition("=")[0] not in EXCLUSIVE_KEYS["the budget"]]
-    fitted_overrides = [*other_overrides, f"training.total_tokens={usable_blocks * length}"]
-    batch, warmup = config.training.batch_tokens // length, config.lr_schedule.warmup_steps
-    if warmup is None or warmup * batch <= usable_blocks // 2:
+    fitted_overrides = [*other_overrides, f"training.total_tokens={usable_sequences * context_length}"]
+    batch_sequences, warmup_steps = config.training.batch_tokens // context_length, config.lr_schedule.warmup_steps
+    if warmup_steps is None or warmup_steps * batch_sequences <= usable_sequences // 2:
         return fitted_overrides
     # The warm-up would take over half of the data. Shorten it, and shrink the batch to allow about 100 updates.
-    smaller_batch = min(batch, max(1, usable_blocks // 100 // workers) * workers) * length
-    small_data_settings = {"training.batch_tokens": smaller_batch, "lr_schedule.warmup_fraction": 0.05}
+    smaller_batch_tokens = (
+        min(batch_sequences, max(1, usable_sequences // 100 // num_batch_shards) * num_batch_shards) * context_length
+    )
+    small_data_settings = {"training.batch_tokens": smaller_batch_tokens, "lr_schedule.warmup_fraction": 0.05}
     conflicts = {arg.partition("=")[0] for arg in other_overrides} & {*small_data_settings, "lr_schedule.warmup_steps"}
     return (
         fitted_overrides

@@ -41,6 +41,8 @@ def run(args: Namespace) -> int:
 
     check_format(args)
     paths = [resolve_run_path(arg) for arg in args.rest]
+    # `over` is the hyperparameter's key, `tie` the equivalence margin, and `noise` a known standard deviation of the
+    # loss across seeds.
     if table := load_table(args, paths, over=args.over):
         result = estimate_optima_from_table(table, args.over, tie=args.tie, noise=args.noise)
     else:

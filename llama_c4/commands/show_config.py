@@ -36,7 +36,14 @@ INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "plugins", "searchp
 
 
 def print_config(overrides: Sequence[str], kind: str, *, package: str | None, resolve: bool) -> None:
-    """Print the `job`, `hydra` or `all` config. For a single run, print the resolved settings that training uses."""
+    """Print the config, as Hydra's `--cfg` does. For a single run, print the resolved settings that training uses.
+
+    Args:
+        overrides: The command's overrides.
+        kind: `job`, `hydra` or `all`.
+        package: Print only this dotted key; None prints everything.
+        resolve: Also resolve the interpolations outside the run's settings.
+    """
     config, run_settings = compose_hydra(overrides), {}
     if _is_sweep(overrides):
         logger.warning("swept keys show their defaults. Check each job with `llama-c4 preflight -m`.")
@@ -84,7 +91,7 @@ def _is_sweep(overrides: Sequence[str]) -> bool:
 
 
 def print_info(overrides: Sequence[str], topic: str) -> None:
-    """Print how Hydra composes a command."""
+    """Print how Hydra composes the config, as its `--info` does. `topic` is one of `INFO_TOPICS`."""
     if topic not in INFO_TOPICS:
         raise ConfigError(f"--info {topic}: expected one of {', '.join(INFO_TOPICS)}")
     # Composing here also validates the overrides. Hydra would display a mistyped key as if it were a setting.
@@ -95,7 +102,7 @@ def print_info(overrides: Sequence[str], topic: str) -> None:
 
 
 def print_help(overrides: Sequence[str], parser: ArgumentParser, *, about_hydra: bool, resolve: bool) -> None:
-    """Fill in and print the template of `hydra.help` or `hydra.hydra_help`."""
+    """Fill in and print the template of `hydra.help`, or of `hydra.hydra_help` if `about_hydra` is set."""
     config = compose_hydra(overrides)
     job_config = OmegaConf.masked_copy(config, [str(name) for name in config if name != "hydra"])
     with _open_hydra(overrides) as (hydra, _), use_as_hydra_config(config):

@@ -100,7 +100,7 @@ def run(args: Namespace) -> int:
             exit_code = (train_sweep if is_sweep else train_single_run)(args.rest)
             return exit_code
         finally:
-            # Repeat the warning: a stopped or detached command advises rerunning it, which would start from scratch.
+            # Warn again: the last messages may advise repeating the command, which here would start from scratch.
             if warning and (is_sweep or exit_code != 0) and not isinstance(sys.exception(), UserError):
                 logger.warning(warning)
 
@@ -114,9 +114,9 @@ def _read_mode(args: Namespace) -> tuple[bool, str]:
         composition = compose_command(args.rest)
     is_sweep = args.multirun or composition.is_multirun
     with use_as_hydra_config(config := composition.config):
-        pinned = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
-    warning = f"the output directory contains a timestamp. To resume instead of starting again, add {pinned}"
-    return is_sweep, warning if pinned and read_rank_info().rank == 0 else ""
+        resume_overrides = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
+    warning = f"the output directory contains a timestamp. To resume instead of starting again, add {resume_overrides}"
+    return is_sweep, warning if resume_overrides and read_rank_info().rank == 0 else ""
 
 
 def _print_config_or_info(args: Namespace) -> None:
@@ -131,8 +131,10 @@ def _print_config_or_info(args: Namespace) -> None:
         raise ConfigError("--cfg and --info cannot be combined. Remove one of them.")
     if args.resume:
         raise ConfigError(f"--resume uses the run's saved configuration. See {args.resume}/config.yaml")
-    if legacy := [override for override in args.rest if override.startswith("launch.")]:
-        raise ConfigError(f"{legacy[0]}: --cfg and --info do not support launch.*. Use hydra.launcher.* instead.")
+    if launch_overrides := [override for override in args.rest if override.startswith("launch.")]:
+        raise ConfigError(
+            f"{launch_overrides[0]}: --cfg and --info do not support launch.*. Use hydra.launcher.* instead."
+        )
     if args.info:
         print_info(args.rest, args.info)
     else:
@@ -174,12 +176,12 @@ def _train_py(argv: Sequence[str]) -> int:
         if queries := [arg for arg in args.rest if arg.startswith("query=")]:
             print_completions(queries[-1].removeprefix("query="))
             return 0
-        scripts = [arg for arg in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", arg)]
-        if len(scripts) != 1:
+        script_actions = [arg for arg in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", arg)]
+        if len(script_actions) != 1:
             raise ConfigError("--shell-completion: expected exactly one shell. Use -sc install=bash, zsh or fish.")
         from llama_c4.commands.show_config import print_completion_script
 
-        print_completion_script(scripts[0])
+        print_completion_script(script_actions[0])
         return 0
     if args.help or args.hydra_help:
         from llama_c4.commands.show_config import print_help

@@ -12,25 +12,28 @@ from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
+# Accept the change, train it with another seed, or reject it.
 VERDICT_EXIT_CODES = {"keep": 10, "again": 11, "drop": 12}
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "folder with the baseline's runs: one configuration, several seeds"
-    parser.add_argument("baseline", type=resolve_run_path, metavar="BASELINE", help=text)
+    help_text = "folder with the baseline's runs: one configuration, several seeds"
+    parser.add_argument("baseline", type=resolve_run_path, metavar="BASELINE", help=help_text)
     parser.add_argument(
         "change", type=resolve_run_path, metavar="CHANGE", help="folder with the change's runs, next to BASELINE"
     )
-    text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
-    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
-    text = "degrees of freedom of --noise: number of runs minus number of configurations; default: infinite"
-    parser.add_argument("--freedom", type=float, default=math.inf, metavar="F", help=text)
-    text = "maximum runs per change before confirmation (a multiple of 4); more runs detect smaller gains; default: 4"
-    parser.add_argument("--runs", type=int, default=4, metavar="N", help=text)
-    text = (
+    help_text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)
+    help_text = "degrees of freedom of --noise: number of runs minus number of configurations; default: infinite"
+    parser.add_argument("--freedom", type=float, default=math.inf, metavar="F", help=help_text)
+    help_text = (
+        "maximum runs per change before confirmation (a multiple of 4); more runs detect smaller gains; default: 4"
+    )
+    parser.add_argument("--runs", type=int, default=4, metavar="N", help=help_text)
+    help_text = (
         "confirm a gain on N new seeds (6 recommended), so that the false-positive rate also holds for noisier changes"
     )
-    parser.add_argument("--confirm", type=int, default=0, metavar="N", help=text)
+    parser.add_argument("--confirm", type=int, default=0, metavar="N", help=help_text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_format(parser)
 
@@ -42,7 +45,7 @@ def run(args: Namespace) -> int:
         The verdict's exit code.
 
     Raises:
-        UserError: The runs cannot be compared, or the maximum number of changes has already been tested.
+        UserError: The runs cannot be compared, or this baseline has reached its limit of tested changes.
     """
     from llama_c4.studies.table_formats import print_table
     from llama_c4.studies.trials.output import tabulate_trial
@@ -59,6 +62,7 @@ def run(args: Namespace) -> int:
     elif args.json:
         print(json.dumps(result, indent=2, allow_nan=False))
     else:
+        # `said` is the human-readable verdict, and `command` trains the next seed, if one is needed.
         print(result["said"] + (f":\n  {result['command']}" if result["command"] else ""))
     return VERDICT_EXIT_CODES[result["verdict"]]
 

@@ -1,4 +1,4 @@
-"""`llama-c4 wandb-sync` and `wandb-workspace`."""
+"""`llama-c4 wandb-sync` uploads runs to Weights & Biases (W&B), and `wandb-workspace` creates charts for them."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def run_sync(args: Namespace) -> int:
     if inherited_mode == "offline":
         logger.info("WANDB_MODE=offline: only writing files. Add --online to upload.")
     mode: Literal["online", "offline"] = "offline" if args.offline or inherited_mode == "offline" else "online"
-    studies = build_study_records(runs)
+    study_records = build_study_records(runs)
     for run in (run.path for run in runs):
         try:
-            print(f"{run}: W&B run {rebuild_wandb(run, mode=mode, study=studies.get(run))}", flush=True)
+            print(f"{run}: W&B run {rebuild_wandb(run, mode=mode, study=study_records.get(run))}", flush=True)
         except (UserError, TrainingError) as error:
             errors.append(str(error))
     if errors:
@@ -69,10 +69,12 @@ def run_workspace(args: Namespace) -> int:
     from llama_c4.metrics.wandb.environment import read_variable
     from llama_c4.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run
 
-    path = args.project or read_variable("project") or DEFAULT_PROJECT
-    entity, project = path.split("/", 1) if "/" in path else (read_variable("entity"), path)
+    project_path = args.project or read_variable("project") or DEFAULT_PROJECT
+    entity, project = project_path.split("/", 1) if "/" in project_path else (read_variable("entity"), project_path)
     if not entity or not project or "/" in project:
-        raise ConfigError(f"{path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
+        raise ConfigError(
+            f"{project_path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY."
+        )
     from llama_c4.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
     from llama_c4.results.labels import find_differing_keys
 
@@ -81,7 +83,7 @@ def run_workspace(args: Namespace) -> int:
         entity,
         project,
         name=" ".join([WORKSPACE_NAME, *(resolve_run_path(arg).resolve().name for arg in args.rest)]),
-        runs=[stored.name if (stored := read_run(run.path)) and stored.name else run.name for run in runs],
+        runs=[wandb_run.name if (wandb_run := read_run(run.path)) and wandb_run.name else run.name for run in runs],
         settings=find_differing_keys([run.settings for run in runs]),
     )
     print(f"saved {url}")

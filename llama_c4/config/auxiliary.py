@@ -1,4 +1,4 @@
-"""Config groups outside `RunConfig`, such as `analysis.*`: overrides on top of defaults, strictly validated."""
+"""Parse and validate config groups that are not part of a run's configuration, such as `analysis.*`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class AuxiliaryGroup(Generic[C]):
 
     @cached_property
     def leaves(self) -> Mapping[str, Leaf]:
-        """The settings by name, without the group's prefix."""
+        """Setting name (without the group's prefix) → its schema entry."""
         return {leaf.key.removeprefix(f"{self.name}."): leaf for leaf in list_leaves(self.schema, f"{self.name}.")}
 
     @cached_property
@@ -94,16 +94,18 @@ class AuxiliaryGroup(Generic[C]):
             ConfigError: A setting is invalid, or `errors` is not empty. The message lists every error.
         """
         settings = {name: self.leaves[name].coerce(value) for name, value in settings.items()}
-        tree = {**dict.fromkeys(self.leaves), **defaults, **settings}
+        merged_settings = {**dict.fromkeys(self.leaves), **defaults, **settings}
         messages = {
             name: f"{key}.{name}=null: a value is required (default: {format_value(default)})."
             for name, default in defaults.items()
-            if default is not None and tree[name] is None
+            if default is not None and merged_settings[name] is None
         }
         try:
-            config = self.restore(tree)
+            config = self.restore(merged_settings)
         except ValidationError as error:
-            for name, message in translate_validation_error(error, self.schema, tree, prefix=f"{key}.").items():
+            for name, message in translate_validation_error(
+                error, self.schema, merged_settings, prefix=f"{key}."
+            ).items():
                 messages.setdefault(name, message)
         if messages or errors:
             raise ConfigError(*errors, *messages.values())
@@ -114,7 +116,7 @@ class AuxiliaryGroup(Generic[C]):
         return self._adapter.validate_json(json.dumps(record))
 
     def explain_unknown(self, override: str, name: str) -> str:
-        """Explain an override of an unknown setting."""
+        """Format the error for an override whose setting, `name`, does not exist."""
         prefix = override.partition("=")[0].removesuffix(name).lstrip("+")
         similar = [f"{prefix}{key}" for key in get_close_matches(name, self.leaves, n=2)]
         hint = f"did you mean {' or '.join(similar)}?" if similar else f"valid settings: {', '.join(self.leaves)}"

@@ -28,7 +28,7 @@ def load_custom_class(
     Args:
         config: The section that has `class_path` and `init_args`.
         base: The required base class.
-        reserved: Argument that `init_args` may not set → a description of what sets it instead, for messages.
+        reserved: Constructor arguments that `init_args` may not set, each mapped to what sets it, for messages.
 
     Raises:
         ConfigError: The module or class does not exist, or the arguments do not match its constructor. Lists all
@@ -45,15 +45,15 @@ def load_custom_class(
     has_var_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     key, errors, arguments = f"{group}.init_args", [], {}
     for name, value in config.init_args.items():
-        text = f"{key}.{name}={format_value(value)}"
+        assignment = f"{key}.{name}={format_value(value)}"
         if name in reserved:
-            errors.append(f"{text}: this argument is set by {reserved[name]}. Remove it.")
+            errors.append(f"{assignment}: this argument is set by {reserved[name]}. Remove it.")
         elif name in keyword_parameters:
             try:
                 arguments[name] = _convert_argument(value, keyword_parameters[name].annotation)
             except ValidationError:
                 expected = inspect.formatannotation(keyword_parameters[name].annotation)
-                errors.append(f"{text}: expected {expected}.")
+                errors.append(f"{assignment}: expected {expected}.")
         elif has_var_kwargs:
             arguments[name] = value
         else:
@@ -64,7 +64,7 @@ def load_custom_class(
                 if similar
                 else f"valid arguments: {', '.join(valid_names) or 'none'}"
             )
-            errors.append(f"{text}: {cls.__name__} has no argument {name}; {hint}")
+            errors.append(f"{assignment}: {cls.__name__} has no argument {name}; {hint}")
     for name, parameter in keyword_parameters.items():
         if parameter.default is parameter.empty and name not in (*reserved, *config.init_args):
             errors.append(f"{key}.{name} has no value, but {cls.__name__} requires it. Set {key}.{name}=VALUE.")
@@ -75,7 +75,7 @@ def load_custom_class(
 
 def _import_class(group: str, class_path: str, base: type) -> type:
     module_name, _, name = class_path.rpartition(".")
-    text = f"{group}.class_path={class_path}"
+    assignment = f"{group}.class_path={class_path}"
     if "" not in sys.path:
         sys.path.append("")  # kept for the class's lazy imports; the Python API removes it when its call ends
     try:
@@ -83,14 +83,14 @@ def _import_class(group: str, class_path: str, base: type) -> type:
     except Exception as error:  # a user's module can raise anything
         reason = f"{type(error).__name__}: {error}"
         raise ConfigError(
-            f"{text}: cannot import {module_name} ({reason}). Fix the module or choose another class."
+            f"{assignment}: cannot import {module_name} ({reason}). Fix the module or choose another class."
         ) from error
     classes = {key: value for key, value in vars(module).items() if isinstance(value, type) and issubclass(value, base)}
     if name in classes:
         return classes[name]
     available = ", ".join(key for key, value in classes.items() if value is not base)
     raise ConfigError(
-        f"{text}: {module_name} has no {_EXPECTED_CLASS[group]} with that name. Available: {available or 'none'}."
+        f"{assignment}: {module_name} has no {_EXPECTED_CLASS[group]} with that name. Available: {available or 'none'}."
     )
 
 

@@ -1,8 +1,10 @@
 """Turn overrides into a `RunConfig` in three steps.
 
 1. Compose the config with Hydra (`composition/hydra_compose.py`) and resolve its interpolations.
-2. Fill in the settings that come from the token cache or are derived from other settings.
+2. Fill in the settings that come from the token cache (the tokenized dataset) or are derived from other settings.
 3. Validate the result, and report all errors together (`validation/validate.py`).
+
+A *tree* is a nested dictionary of resolved settings. A sweep *axis* is a key with several values.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
 
     Args:
         overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
-        follows_cache: Whether the token cache in an explicit `data.cache_dir` provides defaults.
+        follows_cache: If the user sets `data.cache_dir`, take the default data settings from that token cache.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
 
     Raises:
@@ -153,7 +155,12 @@ def _list_explicit_keys(composition: Composition) -> set[str]:
 
 
 def apply_cache_defaults(tree: Tree, unresolved: dict[str, str], explicit: Collection[str]) -> str | None:
-    """Fill in settings from the token cache's manifest, in place. Keys in `explicit` keep their values.
+    """Fill in settings from the token cache's manifest, in place.
+
+    Args:
+        tree: The resolved settings.
+        unresolved: Dotted key → reason, for settings without a value. Keys that the cache fills in are removed.
+        explicit: Keys and groups that the user has set, which keep their values.
 
     Returns:
         The `data` choice with which the caller must compose again, if the cache holds a different corpus and the user
@@ -183,13 +190,13 @@ def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], cho
     errors = []
     if get_dotted(tree, "optim.name") == "normuon":  # users' files written for older versions lack this key
         tree["optim"].setdefault("decay_version", 2)
-    if config.get(CONTROL_GROUP):
+    if config.get(CONTROL_GROUP):  # control=NAME derives a baseline from a full-batch run
         errors = apply_control(choices[CONTROL_GROUP], resolve_settings(config[CONTROL_GROUP])[0], tree, explicit)
         if OmegaConf.select(config, "preset.metrics_only_controls"):
             drop_archive(tree, explicit, dynamics=choices["dynamics"])
     derive_micro_batch_size(tree, explicit)
-    is_preset_size = OmegaConf.is_interpolation(config.training, "micro_batch_size")
-    if not is_preset_size and FIT_MICRO_BATCH not in explicit:
+    is_default_micro_batch_size = OmegaConf.is_interpolation(config.training, "micro_batch_size")
+    if not is_default_micro_batch_size and FIT_MICRO_BATCH not in explicit:
         set_dotted(tree, FIT_MICRO_BATCH, False)
     return errors
 
@@ -250,7 +257,12 @@ def load_config(path: Path | str, overrides: Sequence[str] = ()) -> RunConfig:
 
 
 def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> RunConfig:
-    """Parse a saved configuration from text, such as the copy in a checkpoint. Errors name the file `source`.
+    """Parse a saved configuration from text, such as the copy in a checkpoint.
+
+    Args:
+        text: The configuration as YAML.
+        overrides: Value overrides to apply.
+        source: The file that the text comes from, for messages.
 
     Raises:
         ConfigError: The text or the overrides are invalid.
@@ -335,6 +347,6 @@ def expand_home(tree: Tree) -> None:
 
 
 def _list_keys_set_by(groups: Iterable[str]) -> set[str]:
-    """List the keys that these groups can set. If a group's choice is invalid, rules on them cannot be checked."""
+    """List the keys that these groups can set. Validation skips such keys if their group's choice is invalid."""
     prefixes = tuple(prefix for group in groups for prefix in _GROUP_PREFIXES.get(group, (f"{group}.",)))
     return {key for key in (*leaves(), *get_nullable_sections()) if key.startswith(prefixes)}

@@ -24,7 +24,10 @@ def conf_dir() -> Path:
 
 @lru_cache(maxsize=1)
 def sweeps_dir() -> Path:
-    """Return `sweeps/`, which holds the campaign files and the `sweep` config group. It is next to `conf_dir()`."""
+    """Return `sweeps/`, which is next to `conf_dir()`.
+
+    It holds the `sweep` config group and the files that define campaigns (multi-stage sweeps).
+    """
     return _find_data_dir("sweeps", "sweep")
 
 
@@ -52,7 +55,7 @@ Its keys are used only during composition (see `composition/full_batch_controls.
 
 
 TUNED_CONFIG_NAME = "runtime/tuned"
-"""The config file that `llama-c4 benchmark` writes."""
+"""The config file in which `llama-c4 benchmark` saves a machine's fastest settings; select it with `runtime=tuned`."""
 
 
 def list_tuned_paths() -> tuple[Path, Path]:

@@ -31,7 +31,7 @@ class ConfigError(UserError):
 
     @property
     def faults(self) -> tuple[str, ...]:
-        """The released name of `messages`."""
+        """An alias of `messages`, kept for backward compatibility."""
         return self.messages
 
 
@@ -53,11 +53,11 @@ class TrainingError(_ExpectedError):
 
 
 class DivergedError(TrainingError):
-    """The loss or gradient is not finite. The cause is the training settings, not the machine.
+    """The loss or gradient is not finite. The cause is the hyperparameters, not the hardware.
 
     Attributes:
-        workers: Worker index → reason. Set when several independent models train in one process and all the remaining
-            ones diverge at the same time.
+        workers: Model index → reason for its divergence. Set only if several independent models train in one process
+            and all that were still training diverge in the same update.
     """
 
     def __init__(self, message: str, *, workers: Mapping[int, str] | None = None) -> None:

@@ -78,8 +78,8 @@ class Leaf:
     @property
     def is_text(self) -> bool:
         """True for a string or a list of strings, whose values must not be parsed as numbers."""
-        plain = [t for t in self.types if t is not type(None)]
-        return all(t is str or (get_origin(t) is tuple and get_args(t)[0] is str) for t in plain)
+        non_null_types = [t for t in self.types if t is not type(None)]
+        return all(t is str or (get_origin(t) is tuple and get_args(t)[0] is str) for t in non_null_types)
 
     @property
     def is_list(self) -> bool:
@@ -184,7 +184,7 @@ def get_legacy_defaults() -> dict[str, Any]:
 
 
 def list_leaves(cls: Any, prefix: str) -> list[Leaf]:
-    """List all settings of a dataclass. A key appears once for each variant that has it."""
+    """List all settings of a dataclass, with `prefix` before their keys. A key appears once per variant that has it."""
     return [_build_leaf(*field) for field in _walk(cls, prefix) if not get_variants(field[-1])]
 
 
@@ -234,17 +234,23 @@ def _walk(
 
 
 def _build_leaf(key: str, variants: tuple[str, ...], cls: Any, info: FieldInfo) -> Leaf:
-    extra = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
-    plain = tuple(get_args(t)[0] if get_origin(t) is Annotated else t for t in get_union_members(info.annotation))
-    return Leaf(key, variants, str(extra.get("kind", "")), info, plain, cls, extra.get("before", ...))
+    schema_extra = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
+    member_types = tuple(
+        get_args(t)[0] if get_origin(t) is Annotated else t for t in get_union_members(info.annotation)
+    )
+    return Leaf(
+        key, variants, str(schema_extra.get("kind", "")), info, member_types, cls, schema_extra.get("before", ...)
+    )
 
 
 def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:
     """Describe the valid values of a type and its constraints, for error messages."""
     arguments = get_args(annotation)
     if get_origin(annotation) is Annotated:
-        inner = [b for extra in arguments[1:] for b in (extra.metadata if isinstance(extra, FieldInfo) else [extra])]
-        return _describe_type(arguments[0], inner)
+        inner_bounds = [
+            b for extra in arguments[1:] for b in (extra.metadata if isinstance(extra, FieldInfo) else [extra])
+        ]
+        return _describe_type(arguments[0], inner_bounds)
     if get_origin(annotation) is tuple:
         return f"a list in which each entry is {_describe_type(arguments[0])}"
     if get_origin(annotation) is dict:
@@ -264,7 +270,7 @@ def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:
     constraints = [
         (name, getattr(b, name)) for b in bounds for name in BOUND_DESCRIPTIONS if getattr(b, name, None) is not None
     ]
-    limits = " and ".join(
+    constraints_text = " and ".join(
         PATTERN_DESCRIPTIONS.get(value) or BOUND_DESCRIPTIONS[name].format(value) for name, value in constraints
     )
-    return f"{ {int: 'an integer', float: 'a finite number', str: 'a string'}[annotation] } {limits}".strip()
+    return f"{ {int: 'an integer', float: 'a finite number', str: 'a string'}[annotation] } {constraints_text}".strip()

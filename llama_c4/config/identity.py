@@ -1,6 +1,8 @@
-"""Recipe identity, config diffs and run names.
+"""Hash and compare configurations, and name runs.
 
-A run's *recipe* consists of the settings that determine its results, and the recipe identity is their hash.
+Every setting has one of three kinds: `recipe` (affects the results), `machine` (hardware and speed) or `observation`
+(logging, evaluation and checkpoints). A run's *recipe* consists of its recipe settings, including the seeds, and the
+*recipe identity* is their hash.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ Kind = Literal["recipe", "machine", "observation"]
 def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
     """Return dotted key → value for the settings of one kind, sorted by key.
 
-    A recipe setting is omitted while it has its legacy default, so that adding a setting changes no existing identity.
+    A recipe setting is omitted if its value reproduces the behavior from before the setting existed. Adding a setting
+    to the schema therefore changes no existing run's identity.
     """
     settings: dict[str, Any] = {}
     for group, section in dataclasses.asdict(cast("Any", config)).items():
@@ -83,22 +86,22 @@ def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, s
 def build_run_label(config: RunConfig) -> str:
     """Build a readable run name from the recipe, such as `20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-1a2b3c4d`.
 
-    The name ends in the first eight digits of the recipe identity, so different recipes get different names and
-    repeating a command finds the same run. Packed (simulated decentralized) runs include their topology, and the first
-    and last entry of per-worker lists: `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. The name contains
-    only letters, digits and `-._`.
+    The name ends in the first eight hex digits of the recipe identity, so different recipes get different names and
+    repeating a command finds the same run. Simulated decentralized runs also include their topology (`packed4` means
+    four workers), and the first and last entry of per-worker lists:
+    `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. The name contains only letters, digits and `-._`.
     """
     optim = config.optim
     window = f"-w{optim.window}" if isinstance(optim, AccumAdamWConfig) else ""
     abbreviations = {"lr": "lr", "momentum": "m", "beta2": "b2_", "weight_decay": "wd"}
-    numbers = "".join(
+    hyperparameters = "".join(
         f"-{abbreviation}{_format_number(getattr(optim, key))}"
         for key, abbreviation in abbreviations.items()
         if hasattr(optim, key)
     )
-    name = optim.class_path.split(".")[-1].lower() if isinstance(optim, CustomOptimConfig) else optim.name
+    optimizer_name = optim.class_path.split(".")[-1].lower() if isinstance(optim, CustomOptimConfig) else optim.name
     seed_suffix = "" if config.runtime.data_seed is None else f"d{config.runtime.data_seed}"
-    details = f"{name}{window}{numbers}-s{_format_number(config.runtime.seed)}{seed_suffix}"
+    details = f"{optimizer_name}{window}{hyperparameters}-s{_format_number(config.runtime.seed)}{seed_suffix}"
     label = (
         f"{_format_model_size(config.model)}-{_format_topology(config.topology)}{details}-{recipe_identity(config)[:8]}"
     )

@@ -1,8 +1,11 @@
-"""Resume runs that an older release started with different preset values.
+"""Resume runs that an older llama_c4 release started with different presets (built-in config files).
 
 The default run folder is named after a hash of the recipe (the settings that determine the results). If a preset has
 changed since a run started, the same command would compose a new recipe and train from scratch. This module finds the
 existing run and restores the old values.
+
+A *superseded default* is an old default that differed from the method as its authors describe it, and has since been
+corrected.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ CORRECTED_OVERRIDES = {
     _OLD_NORMUON_DECAY: "optim.decay_version=2",
     _OLD_PACKED_TOPOLOGY: "topology=packed4_awc_reciprocal",
 }
-"""Override that restores an incorrect default of earlier releases → override for the published behavior."""
+"""Override that restores a superseded default → override that selects the corrected behavior."""
 
 
 def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
@@ -55,15 +58,19 @@ def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConf
     if unset_overrides := keep_legacy_directories([overrides], is_sweep=False):
         overrides = [*overrides, *unset_overrides]
         config = compose_config(overrides)
-    legacy = find_legacy_run(config, overrides)
-    warn_uncorrected(list_uncorrected_defaults(legacy, overrides) if legacy else ())
-    return legacy or config
+    legacy_config = find_legacy_run(config, overrides)
+    warn_uncorrected(list_uncorrected_defaults(legacy_config, overrides) if legacy_config else ())
+    return legacy_config or config
 
 
 def keep_legacy_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) -> list[str]:
     """Keep existing runs in the folders where an older release put them.
 
     Older releases ignored `hydra.run.dir` and `hydra.sweep.dir` in config files.
+
+    Args:
+        jobs: The overrides of each job.
+        is_sweep: Whether the jobs belong to a sweep.
 
     Returns:
         Overrides that unset those keys if such a release started any of the jobs, or else an empty list.
@@ -93,7 +100,7 @@ def keep_legacy_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) ->
 def _was_submitted_by_old_version(folder: Path) -> bool:
     """Check whether a version before 0.3 submitted this run in a sweep. The run may still be queued.
 
-    The manifests of those versions have no `gres` key.
+    The sweep manifests of those versions are recognized by their lack of the SLURM resource `gres`.
     """
     for manifest in folder.parent.glob("sweeps/*/manifest.jsonl"):
         with suppress(OSError, ValueError, KeyError):
@@ -130,24 +137,24 @@ def find_legacy_run(
         superseded.append("training.micro_batch_size=4")
     for defaults in filter(None, dict.fromkeys([(*list_legacy_overrides(overrides), *superseded), tuple(superseded)])):
         try:
-            legacy = compose_config([*defaults, *overrides], job_num=job_num)
+            legacy_config = compose_config([*defaults, *overrides], job_num=job_num)
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
-        if legacy != config and has_run(legacy, suffix=suffix):
-            if set(defaults) - CORRECTED_OVERRIDES.keys():  # `warn_uncorrected` reports the corrections, once per sweep
-                changes = "; ".join(list_recipe_differences(legacy, config))
+        if legacy_config != config and has_run(legacy_config, suffix=suffix):
+            if set(defaults) - CORRECTED_OVERRIDES.keys():  # `warn_uncorrected` reports superseded defaults once
+                changes = "; ".join(list_recipe_differences(legacy_config, config))
                 logger.warning(
-                    f"{run_folder(legacy)} was started with an earlier preset and keeps its values ({changes})"
+                    f"{run_folder(legacy_config)} was started with an earlier preset and keeps its values ({changes})"
                 )
-            return legacy
+            return legacy_config
         # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
-        is_correction = set(defaults) <= CORRECTED_OVERRIDES.keys()
+        has_only_superseded_defaults = set(defaults) <= CORRECTED_OVERRIDES.keys()
         if (
-            is_correction
-            and _has_other_seed(legacy)
+            has_only_superseded_defaults
+            and _has_other_seed(legacy_config)
             and not (_has_other_seed(config) or has_run(config, suffix=suffix))
         ):
-            return legacy
+            return legacy_config
     return None
 
 
@@ -171,14 +178,19 @@ def _drop_seeds(config: RunConfig) -> dict[str, Any]:
 
 
 def has_run(config: RunConfig, *, suffix: str = "") -> bool:
-    """Check whether a run of this recipe exists. A finished run does not count with `run.on_finished=restart`."""
+    """Check whether a run of this recipe exists. A finished run does not count with `run.on_finished=restart`.
+
+    Args:
+        config: The run's configuration.
+        suffix: Text that a sweep may have appended to the generated run name.
+    """
     folder = run_folder(config)
     for path in {folder, folder if config.run.name else Path(f"{folder}{suffix}")}:
         try:
             is_finished = json.loads((path / "status.json").read_text())["state"] == "finished"
             if recipe_identity(load_config(path)) == recipe_identity(config):
                 return not (is_finished and config.run.on_finished == "restart")
-        except (ConfigError, OSError, ValueError, KeyError):  # a corrupt folder is reported when it is claimed
+        except (ConfigError, OSError, ValueError, KeyError):  # a corrupt folder is reported when the run starts
             continue
     return False
 

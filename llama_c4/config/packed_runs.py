@@ -1,7 +1,7 @@
 """Decide which runs of a sweep can be trained together in one process, and build their combined configuration.
 
-Such a group of runs is a *pack*. It uses the engine for simulated decentralized training, with one worker per run and
-no mixing between the workers.
+Such a group of runs is a *pack* (unrelated to sequence packing). It reuses the code for simulated decentralized
+training: each run is one worker (model replica), and the workers never average their parameters.
 """
 
 from __future__ import annotations
@@ -32,10 +32,12 @@ _SHARED_KEYS = ("logging.progress",)
 
 
 def compute_pack_key(config: RunConfig) -> str | None:
-    """Return a key that is equal for runs that can share a process: same shapes, batch, data, budget and machine.
+    """Return a key that is equal for runs that can share a process.
 
-    Return None if the run cannot share a process, because it already simulates several workers or uses a matrix or
-    custom optimizer, full-batch training, dynamics measurements or data parallelism.
+    Such runs have the same model shape, batch size, data, token budget and hardware settings.
+
+    Return None if the run cannot share a process, because it already simulates several workers or uses a matrix
+    optimizer (such as Muon), a custom optimizer, full-batch training, `dynamics.*` measurements or data parallelism.
     """
     is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
     is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
@@ -54,28 +56,28 @@ def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     Raises:
         ValueError: The runs cannot share a pack.
     """
-    first = cast("Any", configs[0])
+    first_config = cast("Any", configs[0])
     if compute_pack_key(configs[0]) is None or len({compute_pack_key(config) for config in configs}) != 1:
         raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
     per_worker = {
         key: tuple(require_scalar(getattr(config.optim, key)) for config in configs)
         for key in PER_RUN_OPTIM_KEYS
-        if hasattr(first.optim, key)
+        if hasattr(first_config.optim, key)
     }
     topology = cast("Any", PackedConfig)(
-        name="identity",
+        name="identity",  # the identity mixing matrix: no averaging
         num_workers=len(configs),
-        scheme="awc",
-        streams="separate",
+        scheme="awc",  # the order of averaging and updating, which is irrelevant here
+        streams="separate",  # each worker has its own data order
         adaptive_consensus=None,
         matching_seed=None,
         matrix_file=None,
     )
     return dataclasses.replace(
-        first,
-        optim=dataclasses.replace(first.optim, **per_worker),
+        first_config,
+        optim=dataclasses.replace(first_config.optim, **per_worker),
         runtime=dataclasses.replace(
-            first.runtime, seed=tuple(require_scalar(config.runtime.seed) for config in configs), data_seed=None
+            first_config.runtime, seed=tuple(require_scalar(config.runtime.seed) for config in configs), data_seed=None
         ),
         topology=topology,
     )

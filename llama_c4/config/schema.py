@@ -11,8 +11,16 @@ three kinds:
 
 `before=VALUE` marks a setting that older versions lack, and gives the value that reproduces their behavior.
 
-A *target* is one predicted token. An *update* is one optimizer step. A *block* of data is one sequence of T targets.
-*Packed* workers simulate decentralized training in one process, which is unrelated to sequence packing.
+Terms used below:
+
+* A *target* is one predicted token, and an *update* is one optimizer step.
+* A *block* of data is one sequence of `model.context_length` targets.
+* The *cache* is the tokenized dataset on disk. The *fixed set* is a subset of it that a run trains on repeatedly.
+* A *virtual epoch* is the interval between two validations, not a pass over the data.
+* *Packed workers* are model replicas that simulate decentralized training in one process. They are unrelated to
+  sequence packing.
+* A *matrix optimizer*, such as Muon, orthogonalizes the updates of the weight matrices. ANVIL, from modded-nanogpt, is
+  NorMuon with a fast and a slow momentum buffer.
 """
 
 from __future__ import annotations

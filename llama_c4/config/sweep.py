@@ -41,8 +41,10 @@ class Job:
     """One job of a sweep.
 
     Attributes:
-        number: The job's index in the batch that the launcher receives.
+        number: The job's index among the jobs that are submitted together. A sweeper may submit several such batches.
+        overrides: All overrides of the job.
         label: The overrides that distinguish this job from the others.
+        config: The job's validated configuration.
         hydra_job_num: `hydra.job.num`, which counts across all batches.
     """
 
@@ -71,12 +73,12 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
 
 
 def check_first_job(overrides: Sequence[str]) -> None:
-    """Report an invalid sweep early, before the launch package is imported.
+    """Report an invalid sweep early, before the slow import of `llama_c4.launch`.
 
     Only the first job is composed. If it is invalid, all jobs are planned, which raises the errors of `plan_sweep`.
     """
     if read_overrides(overrides).errors or get_selected_choices(overrides)["hydra/sweeper"] != "basic":
-        return  # `launch.*`, `widen` and sweeper plugins need the launch package
+        return  # only `llama_c4.launch` can parse `launch.*`, `widen` (grid extension) and sweeper plugins
     try:
         jobs = expand_sweep(prepend_sweep_axes(overrides))
     except ConfigError:  # a file may name a sweeper by its `_target_`
@@ -144,6 +146,8 @@ def plan_jobs(
     the old default too, so that all runs of the sweep remain comparable.
 
     Args:
+        expanded: The overrides of each job, as returned by `expand_sweep`.
+        check: Additional validation of each configuration. Raises ConfigError.
         earlier: Previously planned jobs of the same sweep, which these jobs extend.
         job_nums: Each job's `hydra.job.num`; by default the numbering continues after `earlier`.
     """
@@ -156,9 +160,11 @@ def plan_jobs(
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
             config = compose_config(job, job_num=job_nums[number])
-            if legacy := find_legacy_run(config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]):
-                config = legacy
-                old_defaults.update(list_uncorrected_defaults(legacy, job))
+            if legacy_config := find_legacy_run(
+                config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]
+            ):
+                config = legacy_config
+                old_defaults.update(list_uncorrected_defaults(legacy_config, job))
             if config.run.on_finished == "refuse":
                 config = _replace_run_settings(config, on_finished="skip")
             check(config)
@@ -168,13 +174,13 @@ def plan_jobs(
     if errors:
         raise ConfigError(*merge_job_errors(errors, len(expanded), all_jobs_label="every job"))
     warn_uncorrected(old_defaults)
-    for index, planned in enumerate(jobs):
-        if old_defaults and not has_run(planned.config, suffix=_format_name_suffix(planned.label)):
+    for index, planned_job in enumerate(jobs):
+        if old_defaults and not has_run(planned_job.config, suffix=_format_name_suffix(planned_job.label)):
             config = recompose_with_defaults(
-                planned.config, planned.overrides, old_defaults, job_num=planned.hydra_job_num
+                planned_job.config, planned_job.overrides, old_defaults, job_num=planned_job.hydra_job_num
             )
-            config = _replace_run_settings(config, on_finished=planned.config.run.on_finished)
-            jobs[index] = dataclasses.replace(planned, config=config)
+            config = _replace_run_settings(config, on_finished=planned_job.config.run.on_finished)
+            jobs[index] = dataclasses.replace(planned_job, config=config)
     return _assign_unique_folders(jobs)
 
 
@@ -255,10 +261,10 @@ def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:
 
     For an axis over a config group, use a key that all jobs have and whose value varies, preferably `GROUP.name`.
     """
-    recipes = [select_settings(job.config, "recipe") for job in jobs]
+    job_settings = [select_settings(job.config, "recipe") for job in jobs]
     axes = [override.split("=")[0] for override in jobs[0].label.split(" ") if not override.startswith("run.name=")]
-    common = set[str]().union(*recipes).intersection(*recipes).difference(axes)
-    varying = [key for key in common if len({format_value(recipe[key]) for recipe in recipes}) > 1]
-    varying.sort(key=lambda key: (not key.endswith(".name"), key))
-    keys = [axis if "." in axis else next((k for k in varying if k.startswith(f"{axis}.")), None) for axis in axes]
+    common_keys = set[str]().union(*job_settings).intersection(*job_settings).difference(axes)
+    varying_keys = [key for key in common_keys if len({format_value(settings[key]) for settings in job_settings}) > 1]
+    varying_keys.sort(key=lambda key: (not key.endswith(".name"), key))
+    keys = [axis if "." in axis else next((k for k in varying_keys if k.startswith(f"{axis}.")), None) for axis in axes]
     return [key for key in keys if key is not None]

@@ -1,4 +1,4 @@
-"""Queries about packed workers (simulated decentralized training in one process) and per-worker settings."""
+"""Query the settings of packed workers: model replicas that simulate decentralized training in one process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def num_workers(topology: TopologyConfig) -> int | None:
 
 
 def num_data_shards(topology: TopologyConfig) -> int:
-    """Return the number of workers that split each batch: N, or 1 if each worker reads a whole stream."""
+    """Return the number of workers that split each batch, or 1 if every worker reads whole batches."""
     return topology.num_workers if isinstance(topology, PackedConfig) and topology.streams == "split" else 1
 
 
@@ -33,13 +33,13 @@ def derive_micro_batch_size(settings: dict[str, Any], overridden: Collection[str
         overridden: Keys given on the command line.
     """
     topology, training = settings["topology"], settings["training"]
-    numbers = topology.get("num_workers"), settings["model"].get("context_length"), training.get("batch_tokens")
+    sizes = topology.get("num_workers"), settings["model"].get("context_length"), training.get("batch_tokens")
     if topology.get("streams") != "split" or "training.micro_batch_size" in overridden:
         return
-    if all(type(number) is int and number > 0 for number in numbers):
-        workers, length, batch = numbers
-        if batch % (workers * length) == 0:
-            training["micro_batch_size"] = batch // (workers * length)
+    if all(type(size) is int and size > 0 for size in sizes):
+        worker_count, context_length, batch_tokens = sizes
+        if batch_tokens % (worker_count * context_length) == 0:
+            training["micro_batch_size"] = batch_tokens // (worker_count * context_length)
 
 
 def should_batch_workers(runtime: RuntimeConfig, device_type: str) -> bool:
@@ -48,7 +48,7 @@ def should_batch_workers(runtime: RuntimeConfig, device_type: str) -> bool:
 
 
 def should_compile(runtime: RuntimeConfig, device_type: str) -> bool:
-    """Check whether full-size micro-batches use torch.compile."""
+    """Check whether to use torch.compile. It applies only to full-size micro-batches; shorter ones run eagerly."""
     return not runtime.deterministic and device_type == "cuda" if runtime.compile == "auto" else runtime.compile
 
 
@@ -103,6 +103,11 @@ def check_worker(topology: TopologyConfig, worker: int, *, source: object) -> No
 
 def check_model_selection(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
     """Check that the selection is one model: an ordinary run, the mean of gossiping workers, or a specific worker.
+
+    Args:
+        topology: The run's topology.
+        worker: The selected worker's index, or None for the only model or the workers' mean.
+        source: The run's name or path, for messages.
 
     Raises:
         CheckpointError: The workers are independent and none is selected.

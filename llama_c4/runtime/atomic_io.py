@@ -1,8 +1,8 @@
 """Atomic file writes: write a temporary file in the same folder, fsync it, rename it, then fsync the folder.
 
 A process that is killed at any point leaves the old file (or no file) and possibly a temporary file, which the next
-owner of the folder removes. All persistent output goes through this module: checkpoints, exports, run records, token
-caches and reports.
+process to lock the folder removes. All persistent output goes through this module: checkpoints, exports, run records,
+token caches and reports.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ def atomic_write(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
     """Open a temporary file that replaces `path` when the block exits without an exception.
 
     Args:
+        path: The file to write.
         durable: fsync the file and its folder, so that the file survives a power failure as well as a killed process.
+
     Raises:
         OSError: The write failed. The temporary file is removed and `path` is unchanged.
     """
@@ -62,6 +64,7 @@ def atomic_write_files(contents: Mapping[Path, bytes]) -> None:
     Args:
         contents: Path → content. Put the file that refers to the others last. A missing folder is created if its parent
             exists.
+
     Raises:
         OSError: A write failed. The files are unchanged, and newly created folders are removed.
     """
@@ -95,7 +98,7 @@ def atomic_folder(path: Path) -> Iterator[Path]:
     """Create a temporary folder that is renamed to `path` when the block exits without an exception.
 
     Raises:
-        FileExistsError: `path` already exists. A committed folder is never replaced.
+        FileExistsError: `path` already exists. An existing folder is never replaced.
         OSError: A write failed. The temporary folder is removed.
     """
     if path.exists():
@@ -174,7 +177,7 @@ def write_json(path: Path, value: Any, *, durable: bool = True) -> None:
     """Atomically write strict JSON (no NaN or Infinity).
 
     Raises:
-        ValueError: A number is not finite. Convert such values with `records.to_strict` first.
+        ValueError: A number is not finite. Convert such values with `metrics.records.to_strict` first.
         TrainingError: The file cannot be written.
     """
     write_text(path, format_strict_json(value), durable=durable)

@@ -62,11 +62,11 @@ class ChildProcess:
         self._remaining_seconds = self._timeout_seconds = timeout_seconds
         self._pipe, child_pipe = context.Pipe()
         self._process = context.Process(target=_child_main, args=(target, child_pipe))
-        handler = signal.signal(signal.SIGINT, signal.SIG_IGN)  # inherited, so only the parent handles Ctrl-C
+        previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN)  # the child inherits SIG_IGN
         try:
             self._process.start()
         finally:
-            signal.signal(signal.SIGINT, handler)
+            signal.signal(signal.SIGINT, previous_handler)
         child_pipe.close()
 
     def send(self, value: object) -> None:

@@ -40,8 +40,8 @@ def read_git_state(folder: Path) -> dict[str, Any] | None:
     if not (folder / ".git").exists():
         return _read_installed_commit(folder)
     commit = _run_git(folder, "rev-parse", "HEAD")
-    changed = _run_git(folder, "status", "--porcelain")
-    return None if commit is None else {"commit": commit, "dirty": None if changed is None else bool(changed)}
+    git_status = _run_git(folder, "status", "--porcelain")
+    return None if commit is None else {"commit": commit, "dirty": None if git_status is None else bool(git_status)}
 
 
 def _read_installed_commit(folder: Path) -> dict[str, Any] | None:

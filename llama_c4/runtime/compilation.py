@@ -1,7 +1,8 @@
 """Apply torch.compile to a single input shape and run all other shapes eagerly.
 
-Compiling each shortened batch would cost tens of seconds per shape, and a dynamic-shape graph is slower on the full
-micro-batch. Compiling only the full shape means that nothing is recompiled after warm-up.
+Some micro-batches are shorter than the rest, for example the last one before a validation. Compiling them would cost
+tens of seconds per shape, and a dynamic-shape graph is slower on the full micro-batch. Compiling only the full shape
+means that nothing is recompiled after warm-up.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def treat_compiler_error_as_stop(stop_requested: Callable[[], bool]) -> Iterator
     Args:
         stop_requested: Called only after a compiler error. It may be a collective that all ranks call.
     Raises:
-        Stopped: The compiler was interrupted. Nothing has been computed since the last micro-step.
+        Stopped: The compiler was interrupted. The training state is that of the last completed micro-batch.
     """
     try:
         yield
@@ -62,7 +63,7 @@ def compile_static(function: Callable[..., Tensor], *, mode: str = "default") ->
     compiled functions and the graphs that later runs can reuse.
     """
     if torch.__version__.startswith("2.10."):
-        # This fusion can give wrong gradients in 2.10: https://github.com/pytorch/pytorch/issues/190796
+        # Mix-order reduction can give wrong gradients in 2.10: https://github.com/pytorch/pytorch/issues/190796
         options = {**torch._inductor.list_mode_options(mode), "triton.mix_order_reduction": False}
         compiled = torch.compile(function, options=options, dynamic=False, fullgraph=True)
     else:
@@ -102,7 +103,7 @@ def compile_for_shape(
     Compiling the function instead of its module keeps the `_orig_mod` prefix out of the `state_dict` keys.
 
     Args:
-        function: (tokens [..., B, T], ...) → tensor.
+        function: Takes tokens [..., batch, sequence] and any further tensors, and returns a tensor.
         shape: The token shape to compile for.
         mode: A torch.compile mode; None disables compilation.
         fallback: The function for other shapes. Defaults to `function` in eager mode.
@@ -122,7 +123,7 @@ def compile_for_shape(
         nonlocal num_calls
         if tokens.shape != compiled_shape:
             return eager(tokens, *extra_inputs)
-        if num_calls == 2:
+        if num_calls == 2:  # only the first two calls are counted; later ones need no error handling
             return compiled(tokens, *extra_inputs)
         if num_calls == 1:  # by now the backward pass has compiled and run too
             share_compiled_code()

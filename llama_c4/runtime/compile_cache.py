@@ -31,7 +31,7 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
 INDUCTOR_CACHE_VARIABLE, TRITON_CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
 ROOT_PREFIX = "llama_c4-compiled-"
 MAX_SHARED_BYTES = 256 << 20
-"""Size limit for all shared caches together. Above it, they are cleared before new files are added."""
+"""Size limit for all shared caches together. If it is exceeded, they are cleared before new files are added."""
 UNSHARED_FOLDERS = ("triton", "locks")
 """Folders that are never shared. Triton's files contain their own absolute path, and torch's cache entries already
 include the Triton kernels.
@@ -57,17 +57,17 @@ def _create_private_cache() -> Path:
         if is_locked(stale / LOCK_FILE) is False:
             with suppress(CheckpointError), FolderLock(stale):
                 shutil.rmtree(stale, ignore_errors=True)
-    private = root / f"process-{secrets.token_hex(8)}"
+    private_folder = root / f"process-{secrets.token_hex(8)}"
     try:
-        lock = FolderLock(private)
+        lock = FolderLock(private_folder)
     except CheckpointError:  # without locks, stale caches cannot be detected, so share nothing
         return _make_temporary_root() / "process" / "torch"
-    atexit.register(_remove_private_cache, private, lock)
+    atexit.register(_remove_private_cache, private_folder, lock)
     try:
-        shutil.copytree(_get_shared_cache(root), private / "torch")
+        shutil.copytree(_get_shared_cache(root), private_folder / "torch")
     except OSError:  # the shared cache is missing or being cleared, or the disk is full; discard the partial copy
-        shutil.rmtree(private / "torch", ignore_errors=True)
-    return private / "torch"
+        shutil.rmtree(private_folder / "torch", ignore_errors=True)
+    return private_folder / "torch"
 
 
 def share_compiled_code() -> None:
@@ -83,6 +83,7 @@ def share_compiled_code() -> None:
         memory_maps = Path("/proc/self/maps").read_text()
         for file in private_cache.rglob("*"):
             relative = file.relative_to(private_cache)
+            # Share a library only if this process has loaded it, which shows that it is complete.
             is_ready = file.is_file() and file.name[0] != "." and (file.suffix != ".so" or str(file) in memory_maps)
             if is_ready and relative.parts[0] not in UNSHARED_FOLDERS and not (shared_cache / relative).exists():
                 (shared_cache / relative).parent.mkdir(parents=True, exist_ok=True)
@@ -96,10 +97,10 @@ def clear_shared_cache() -> str | None:
     Returns:
         The user's cache folder, which is never cleared, or None if this process uses a private cache.
     """
-    private = _get_private_cache()
-    if private is None:
+    private_cache = _get_private_cache()
+    if private_cache is None:
         return os.environ.get(INDUCTOR_CACHE_VARIABLE)
-    _remove_shared_caches(private.parent.parent)
+    _remove_shared_caches(private_cache.parent.parent)
     return None
 
 
@@ -144,6 +145,6 @@ def _remove_shared_caches(root: Path) -> None:
         shutil.rmtree(shared, ignore_errors=True)
 
 
-def _remove_private_cache(private: Path, lock: FolderLock) -> None:
-    shutil.rmtree(private, ignore_errors=True)
+def _remove_private_cache(private_folder: Path, lock: FolderLock) -> None:
+    shutil.rmtree(private_folder, ignore_errors=True)
     lock.release()

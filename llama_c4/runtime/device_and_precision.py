@@ -47,9 +47,9 @@ SLURM_VARIABLES = (
 )
 
 _has_set_workspace = False
-"""True if an earlier run in this process set `CUBLAS_WORKSPACE` before CUDA was initialized.
+"""True if an earlier run in this process set the `CUBLAS_WORKSPACE` variable before CUDA was initialized.
 
-The environment does not show this, because the Python API removes the variable after each call.
+`os.environ` cannot show this, because the Python API removes the variable after each call.
 """
 
 
@@ -65,10 +65,10 @@ class Runtime:
     """Mode of torch.compile for the full micro-batch shape; None runs eagerly."""
     optimizer_kernel: str
     """`auto`, `fused`, `foreach` or `plain`. In a deterministic run, `auto` is already resolved to `plain`."""
-    allocator: Literal["retain", "default"]
-    mkl: Kernels
+    allocator: Literal["retain", "default"]  # `retain`: the C heap keeps freed pages
+    mkl: Kernels  # the CPU matmul kernels that Intel MKL uses
     batch_workers: bool
-    """Run the workers of simulated decentralized training in batched matmuls instead of sequentially."""
+    """Run the model replicas of simulated decentralized training in batched matmuls instead of sequentially."""
     ranks: Ranks = SINGLE_PROCESS
     """The data-parallel process group and this process's rank in it."""
     is_asynchronous: bool = False
@@ -110,7 +110,9 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Ru
     the threads and determinism again. An enclosing `restore_process_state` restores the state.
 
     Args:
+        config: The `runtime` section of the configuration.
         ranks: The data-parallel group. Ranks on the same machine split its cores and use one GPU each.
+
     Raises:
         ConfigError: This machine does not support a requested setting.
     """
@@ -259,10 +261,10 @@ def _configure_determinism(deterministic: bool) -> None:
             )
         os.environ.setdefault(CUBLAS_WORKSPACE, DETERMINISTIC_WORKSPACES[0])
         _has_set_workspace = True
-    enabled, warn_only = (
+    was_enabled, was_warn_only = (
         torch.are_deterministic_algorithms_enabled(),
         torch.is_deterministic_algorithms_warn_only_enabled(),
     )
-    if (enabled, warn_only) != (deterministic, False):  # the call imports the compiler, which takes 2 s
-        undo_after_call(torch.use_deterministic_algorithms, enabled, warn_only=warn_only)
+    if (was_enabled, was_warn_only) != (deterministic, False):  # a redundant call would cost a 2 s import
+        undo_after_call(torch.use_deterministic_algorithms, was_enabled, warn_only=was_warn_only)
         torch.use_deterministic_algorithms(deterministic)

@@ -1,10 +1,8 @@
-"""Data parallelism: the process group of ranks 0 … R - 1 that train one model, and its collectives.
+"""Data parallelism: the process group whose ranks train one model, and its collectives.
 
-All ranks run the same operations in the same order. Rank-local events (a signal, a clock, a file) are synchronized
-here before any rank acts on them. Tensors use the device's backend. Control messages use a separate gloo group, so
-that they can never be matched with a tensor collective.
-
-Notation: R is the number of ranks.
+All ranks run the same operations in the same order. Rank-local events (a signal, a timer, the presence of a file) are
+synchronized here before any rank acts on them. Tensors use the device's backend. Control messages (flags and small
+Python objects) use a separate gloo group, so that they can never be matched with a tensor collective.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ class Ranks:
 
     Attributes:
         rank: The global rank of this process.
-        size: The world size R. With a single process, all collectives are no-ops.
+        size: The world size. With a single process, all collectives are no-ops.
         local_rank: The rank among the processes on this machine.
         local_size: The number of processes on this machine.
     """
@@ -134,7 +132,7 @@ class DistributedStop:
 
     @property
     def exit_code(self) -> int:
-        """This rank's exit code if it was asked to stop, 75 if only another rank was, and 0 otherwise."""
+        """This rank's exit code if it was asked to stop, `EXIT_STOPPED` if only another rank was, and 0 otherwise."""
         return self._local_stop.exit_code or (EXIT_STOPPED if self._is_requested else 0)
 
 

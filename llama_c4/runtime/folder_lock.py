@@ -31,8 +31,8 @@ class FolderBusyError(CheckpointError):
         super().__init__(f"{folder} is in use by {holder}; wait for it to finish, stop it, or choose another run.name")
 
 
-# Time to wait for a holder that is about to exit. The brief shared lock of an `is_locked` check never causes a
-# FolderBusyError: in that case, acquiring is retried beyond the timeout.
+# Time to wait for a holder that is about to exit. If the only obstacle is the brief shared lock that `is_locked` takes,
+# acquiring is retried beyond this timeout instead of raising FolderBusyError.
 _TIMEOUT_SECONDS = 0.5
 _POLL_SECONDS = 0.02
 

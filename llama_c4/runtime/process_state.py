@@ -1,8 +1,8 @@
 """Keep calls of the Python API from changing the caller's process.
 
 Commands and jobs own their process, so they leave process-wide settings in place. A Python API call runs inside
-`restore_process_state`,  which restores reversible settings on exit.
-Within it, `auto` never selects an irreversible setting.
+`restore_process_state`, which restores reversible settings on exit. In such a call, a `runtime.*` setting with the
+value `auto` never makes an irreversible change, such as reconfiguring the C heap.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ def restore_process_state() -> Iterator[None]:
         for name in RESTORED_ENV_VARS:
             stack.callback(_restore_variable, name, os.environ.get(name))
         if "" not in sys.path:
-            stack.callback(remove_if_present, sys.path, "")  # added by `config.class_path`
+            stack.callback(remove_if_present, sys.path, "")  # added to import a user's custom class
         if threading.current_thread() is threading.main_thread():
-            for number in STOP_SIGNALS:
-                if (handler := signal.getsignal(number)) is not None:  # None: installed by C code
-                    stack.callback(signal.signal, number, handler)
+            for signal_number in STOP_SIGNALS:
+                if (handler := signal.getsignal(signal_number)) is not None:  # None: installed by C code
+                    stack.callback(signal.signal, signal_number, handler)
         yield
 
 

@@ -21,8 +21,10 @@ def build_live_line(
     """Build a line that is redrawn continuously below the console's output.
 
     Args:
+        console: The console to draw on.
         draw: Renders the line for a given terminal width; see `render_progress_line`.
         descriptor: Returns the terminal's file descriptor. May raise if the terminal is closed.
+        transient: Erase the line when the display stops.
     """
 
     def render() -> Text:
@@ -41,7 +43,9 @@ def render_progress_line(
 
     Args:
         fraction: Completed fraction, in [0, 1].
-        fields: (priority, text) pairs from left to right. If space is short, lower priority values are kept.
+        fields: (priority, text) pairs from left to right. If space is short, the highest numbers are dropped first.
+        width: The terminal's width, in character cells.
+        label: Text to the left of the bar.
         supports_unicode: Draw the bar with box-drawing characters instead of ASCII.
     """
     free_cells = width - 1 - _BAR_WIDTH_RANGE[0] - (len(label) + len(_GAP) if label else 0)
@@ -50,13 +54,13 @@ def render_progress_line(
         if len(_GAP) + len(text) <= free_cells:
             visible.add(index)
             free_cells -= len(_GAP) + len(text)
-    cells = max(1, min(_BAR_WIDTH_RANGE[1], _BAR_WIDTH_RANGE[0] + free_cells))
+    bar_cells = max(1, min(_BAR_WIDTH_RANGE[1], _BAR_WIDTH_RANGE[0] + free_cells))
     line = Text(no_wrap=True, overflow="crop", end="")
     if label:
         line.append(label + _GAP, style="yellow")
-    filled = int(fraction * cells)
+    filled = int(fraction * bar_cells)
     line.append(("━" if supports_unicode else "#") * filled, style="green")
-    line.append(("━" if supports_unicode else "-") * (cells - filled), style="grey35")
+    line.append(("━" if supports_unicode else "-") * (bar_cells - filled), style="grey35")
     line.append("".join(_GAP + text for index, (_, text) in enumerate(fields) if index in visible))
     line.truncate(max(1, width - 1))
     return line

@@ -97,7 +97,7 @@ class StopRequest:
 
     @property
     def exit_code(self) -> int:
-        """0 if no stop was requested, 130 after SIGINT, and 75 otherwise."""
+        """0 if no stop was requested, `EXIT_INTERRUPTED` after SIGINT, and `EXIT_STOPPED` otherwise."""
         if not self.requested:
             return 0
         return EXIT_INTERRUPTED if self._signal == signal.SIGINT else EXIT_STOPPED
@@ -105,7 +105,7 @@ class StopRequest:
 
 @contextmanager
 def exit_on_stop_signal() -> Iterator[None]:
-    """Raise SystemExit(75) on SIGTERM or SIGUSR2, so that the block unwinds and can save its progress, as on Ctrl-C.
+    """Exit with `EXIT_STOPPED` on SIGTERM or SIGUSR2, by raising SystemExit so that the block can save its progress.
 
     Use this for work that cannot poll a stop flag. If an enclosing `StopRequest` is already set, exit immediately.
     Repeated signals are ignored.

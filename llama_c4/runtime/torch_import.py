@@ -21,7 +21,7 @@ def fast_torch_import() -> Iterator[None]:
     """Disable garbage collection while torch is imported, which makes the import and process exit about 25% faster.
 
     The import creates a million long-lived objects, which the collector would scan repeatedly and once more at exit.
-    Afterwards `gc.freeze` excludes them permanently.
+    After the import, `gc.freeze` excludes these objects from all later collections.
 
     GNU OpenMP threads spin for milliseconds between operations, which causes stalls when another program competes for
     the cores. The spin count is therefore lowered, unless the environment sets a wait policy.

@@ -14,11 +14,11 @@ from llama_c4.config.errors import ConfigError, TrainingError, UserError
 TORCHRUN_ENV_VARS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 """The variables that torchrun sets for each process."""
 ERROR_DELAY_SECONDS = 30.0
-"""Time that other ranks give rank 0 to reach and report the same error."""
+"""Time that the other ranks wait for rank 0 to raise and report the same error."""
 
 
 class RankInfo(NamedTuple):
-    """A process's global and local rank and world size. The defaults describe a single process."""
+    """A process's rank and the number of processes (`size`), globally and on its machine. Defaults to one process."""
 
     rank: int = 0
     size: int = 1

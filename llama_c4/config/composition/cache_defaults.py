@@ -21,7 +21,7 @@ SOURCE_PATHS_FILE = "places.json"
 SOURCE_PATH_KEYS = ("data.files", "data.validation_files", "data.tokenizer")
 """Settings that hold paths on the machine that prepared the cache."""
 SHARD_TOKENS = "data.shard_tokens"
-"""The shard size describes the cache's files, so the cache's value takes precedence even over an override."""
+"""The shard size is a property of the cache's files, so the cached value takes precedence even over an override."""
 
 
 def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict[str, Any]:
@@ -62,8 +62,8 @@ def _is_local_path(key: str, value: Any) -> bool:
 def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
     manifest = json.loads((folder / MANIFEST_FILE).read_bytes())
     source, shuffle, tokenizer = dict(manifest["source"]), manifest["shuffle"], manifest["tokenizer"]
-    kind = source.pop("kind")
-    data = {"name": kind, "shard_tokens": manifest["shard_tokens"], **source}
+    corpus_name = source.pop("kind")
+    data = {"name": corpus_name, "shard_tokens": manifest["shard_tokens"], **source}
     if isinstance(data.get("init_args"), str):
         data["init_args"] = json.loads(data["init_args"])
     if shuffle is not None:
@@ -73,11 +73,13 @@ def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
     data |= _read_source_paths(
         folder, manifest, has_tokenizer_file=tokenizer is not None and tokenizer["origin"] == "file"
     )
-    rows = manifest.get("rows", {})
-    data["longest_document"] = rows.get("longest_document")
-    settings = {f"data.{key}": value for key, value in data.items() if find_leaf(f"data.{key}", kind) is not None}
-    length = {"model.context_length": rows["context_length"]} if rows else {}
-    return {**settings, **length, "model.vocab_size": manifest["vocab_size"]}
+    packing = manifest.get("rows", {})  # present only with sequence packing
+    data["longest_document"] = packing.get("longest_document")
+    settings = {
+        f"data.{key}": value for key, value in data.items() if find_leaf(f"data.{key}", corpus_name) is not None
+    }
+    length_setting = {"model.context_length": packing["context_length"]} if packing else {}
+    return {**settings, **length_setting, "model.vocab_size": manifest["vocab_size"]}
 
 
 def _read_tokenizer_settings(folder: Path, record: Mapping[str, Any]) -> dict[str, Any]:

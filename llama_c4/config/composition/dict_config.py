@@ -71,12 +71,12 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     if corpus := apply_cache_defaults(tree, unresolved, explicit):
         default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
         changed_data = {name: value for name, value in container["data"].items() if value != default_data.get(name)}
-        data: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
-        config.data = data | changed_data
+        corpus_defaults: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
+        config.data = corpus_defaults | changed_data
         return convert_dict_config(config)
-    is_archive = tree["dynamics"].get("gradients") is not None  # no other choice of `dynamics` stores gradients
+    is_archive = tree["dynamics"].get("gradients") is not None  # only dynamics=archive stores gradients
     choices = {
-        CONTROL_GROUP: "NAME",
+        CONTROL_GROUP: "NAME",  # a placeholder for messages, if Hydra does not provide the choice
         "dynamics": "archive" if is_archive else "",
         **(hydra.runtime.choices if hydra else {}),
     }

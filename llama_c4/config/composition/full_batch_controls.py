@@ -1,9 +1,9 @@
-"""Control runs: mini-batch or fresh-data baselines whose settings are derived from a full-batch run.
+"""Control runs: baselines whose settings are derived from a full-batch run.
 
-A full-batch run computes every gradient on the same training subset, the fixed set. The overrides describe that run.
-`control=NAME` is applied last and changes its trainer, data, batch size and budget. The learning rate and schedule stay
-the same. The epoch length and logging interval scale with the budget, so all runs have the same number of evaluations
-and log records.
+A full-batch run computes every gradient on the same training subset, the *fixed set*. A control uses mini-batches, or
+data that never repeats, instead. The overrides describe the full-batch run. `control=NAME` is applied last and changes
+the trainer, data, batch size and token budget. The learning rate and schedule stay the same. The epoch length and
+logging interval scale with the budget, so all runs have the same number of evaluations and log records.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class Control:
     """The contents of `conf/control/NAME.yaml`."""
 
     data: Literal["fixed", "fresh"]
-    """fixed repeats the fixed set; fresh makes one pass over the cache."""
+    """`fixed` repeats the fixed set; `fresh` makes one pass over the token cache."""
     batch_tokens: PositiveInt | None
-    """Targets (predicted tokens) per update, unless training.batch_tokens is overridden. null uses the whole set."""
+    """Tokens per update, unless training.batch_tokens is overridden. null uses the size of the fixed set."""
     match: Literal["targets", "updates"]
-    """The quantity to match with the full-batch run: its number of targets or of updates."""
+    """The quantity that equals the full-batch run's: the number of training tokens (`targets`) or of updates."""
     budget: PositiveInt
-    """Multiplier on the matched number of targets or updates."""
+    """Multiplier on the matched number of tokens or updates."""
 
 
 def apply_control(
@@ -91,8 +91,10 @@ def drop_archive(tree: dict[str, Any], overridden: Collection[str], *, dynamics:
         dynamics: The selected file of the `dynamics` group.
     """
     if dynamics == "archive" and "dynamics" not in overridden:
-        off: dict[str, Any] = {**dict.fromkeys(get_args(DynamicsName)), "on_event": []}
-        tree["dynamics"].update({name: value for name, value in off.items() if f"dynamics.{name}" not in overridden})
+        disabled_measurements: dict[str, Any] = {**dict.fromkeys(get_args(DynamicsName)), "on_event": []}
+        tree["dynamics"].update(
+            {name: value for name, value in disabled_measurements.items() if f"dynamics.{name}" not in overridden}
+        )
     training = tree["training"]
     if "training.checkpoint_every_epochs" in overridden:
         return
@@ -103,17 +105,22 @@ def drop_archive(tree: dict[str, Any], overridden: Collection[str], *, dynamics:
 
 
 def _scale_budget(training: dict[str, Any], control: Control, *, batch_ratio: Fraction) -> Fraction:
-    """Scale the budget and the epoch length in whichever unit they are given, rounding integers up.
+    """Scale the token budget and the epoch length in whichever unit they are given, rounding integers up.
+
+    Args:
+        training: The `training` section; modified in place.
+        control: The control's settings.
+        batch_ratio: The control's batch size divided by the full-batch run's.
 
     Returns:
         The ratio of the control's number of updates to the full-batch run's.
     """
-    target_ratio = control.budget * (batch_ratio if control.match == "updates" else Fraction(1))
-    for keys, factor in ((_TARGET_KEYS, target_ratio), (_UPDATE_KEYS, target_ratio / batch_ratio)):
+    token_ratio = control.budget * (batch_ratio if control.match == "updates" else Fraction(1))
+    for keys, factor in ((_TARGET_KEYS, token_ratio), (_UPDATE_KEYS, token_ratio / batch_ratio)):
         for key in keys:
             if type(training[key]) is int:
                 training[key] = math.ceil(training[key] * factor)
     for key in _PER_PARAMETER_KEYS:
         if type(training[key]) in (int, float):
-            training[key] = float(training[key] * target_ratio)
-    return target_ratio / batch_ratio
+            training[key] = float(training[key] * token_ratio)
+    return token_ratio / batch_ratio

@@ -1,7 +1,7 @@
 """Compose a command's config with Hydra: first its defaults list, then its value overrides.
 
 The merged defaults list is cached per set of group choices, and each job of a sweep applies its values to a copy.
-Merging takes over ten times as long as the rest of planning a job.
+The cache matters because merging takes more than ten times as long as all other work to plan a job.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ class MergedDefaults:
         files: The files that were read.
     """
 
-    def __init__(self, config: DictConfig, log: FileLog) -> None:
+    def __init__(self, config: DictConfig, file_log: FileLog) -> None:
         OmegaConf.set_struct(config, False)
         self.choices = {str(group): str(choice) for group, choice in config.hydra.runtime.choices.items()}
-        self.files = log.loaded
+        self.files = file_log.loaded
         self._pickled = pickle.dumps(config)  # unpickling is several times as fast as deepcopy
-        self._user_paths = [folder / f"{name}.yaml" for folder in log.folders for name in log.requested]
+        self._user_paths = [folder / f"{name}.yaml" for folder in file_log.folders for name in file_log.requested]
         self._modified = self._read_modification_times()
 
     def copy(self) -> DictConfig:
@@ -161,58 +161,58 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
 
 def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaults:
     overrides = [choice.for_hydra for choice in choices]
-    key, source = (*overrides, *folders), " ".join(overrides)
-    if key in _merge_cache and not _merge_cache[key].is_stale():
-        return _merge_cache[key]
-    with initialize_hydra(folders) as log:
+    cache_key, overrides_text = (*overrides, *folders), " ".join(overrides)
+    if cache_key in _merge_cache and not _merge_cache[cache_key].is_stale():
+        return _merge_cache[cache_key]
+    with initialize_hydra(folders) as file_log:
         try:
             config = compose("train", overrides=overrides, return_hydra_config=True)
         except ConfigError:
             raise
         except Exception as error:  # for malformed input Hydra also raises TypeError, KeyError and AssertionError
-            hints = check_files(log.loaded) or [
+            hints = check_files(file_log.loaded) or [
                 f"{file.path}: {hint}"
-                for file in log.loaded
+                for file in file_log.loaded
                 if file.group and not file.package
                 for hint in explain_defaults(file.defaults, file.group, folders)
             ]
-            raise ConfigError(*hints or [_explain_failure(source, error)]) from error
+            raise ConfigError(*hints or [_explain_failure(overrides_text, error)]) from error
     if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
-        raise ConfigError(f"{source}: a file whose name starts with _ can only be included by other files")
+        raise ConfigError(f"{overrides_text}: a file whose name starts with _ can only be included by other files")
     missing_groups = [name for name in get_fields(RunConfig) if name not in config.keys()]  # noqa: SIM118
     unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
     missing_groups += [group for group in unset if not config.hydra.runtime.choices.get(group)]
     if errors := [
-        *check_files(log.loaded),
-        *(f"{source}: {name} is required. Select {name}=NAME." for name in missing_groups),
+        *check_files(file_log.loaded),
+        *(f"{overrides_text}: {name} is required. Select {name}=NAME." for name in missing_groups),
     ]:
         raise ConfigError(*errors)
-    _reapply_plugin_files(config, log)
-    _merge_cache[key] = MergedDefaults(config, log)
-    return _merge_cache[key]
+    _reapply_plugin_files(config, file_log)
+    _merge_cache[cache_key] = MergedDefaults(config, file_log)
+    return _merge_cache[cache_key]
 
 
-def _reapply_plugin_files(config: DictConfig, log: FileLog) -> None:
+def _reapply_plugin_files(config: DictConfig, file_log: FileLog) -> None:
     """Let `# @package _global_` files in Hydra's groups, such as a custom launcher, override the built-in defaults.
 
     Hydra merges these files before train.yaml, which would silently reset keys such as `hydra.sweep.dir`. Experiments,
     sweeps and the user's other files still take precedence.
     """
-    defaults, explicit = set[str](), set[str]()
-    for file in (file for file in log.loaded if file.group != "hydra"):
+    default_keys, explicit_keys = set[str](), set[str]()
+    for file in (file for file in file_log.loaded if file.group != "hydra"):
         is_default = file.path.is_relative_to(conf_dir()) and file.group not in GLOBAL_GROUPS
-        (defaults if is_default else explicit).update(file.settings)
-    for file in reversed(log.loaded):  # a file is loaded before the files it extends
+        (default_keys if is_default else explicit_keys).update(file.settings)
+    for file in reversed(file_log.loaded):  # a file is loaded before the files it extends
         for key, value in file.settings.items() if file.group == "hydra" else ():
-            if key in defaults and key not in explicit:
+            if key in default_keys and key not in explicit_keys:
                 try:
                     OmegaConf.update(config, key, value, merge=False, force_add=True)
                 except OmegaConfBaseException as error:
                     raise ConfigError(f"{file.path}: {_summarize(error)}") from error
 
 
-def _explain_failure(source: str, error: Exception) -> str:
-    """Add a hint to Hydra's error for the group overrides in `source`."""
+def _explain_failure(overrides_text: str, error: Exception) -> str:
+    """Format Hydra's error for the group overrides in `overrides_text`, and add a hint."""
     reason = _summarize(error)
     if missing := re.search(r"Could not find '(hydra/[\w/]+)/([^/']+)'", reason):
         group, name = missing.groups()
@@ -222,7 +222,7 @@ def _explain_failure(source: str, error: Exception) -> str:
         return f"{group}={name}: unknown choice. Available: {options}. For custom files, add --config-dir."
     if "BasicLauncherConf" in reason:
         reason += "; select a launcher with this setting, such as hydra/launcher=submitit_slurm"
-    return f"{source} cannot be composed: {reason}"
+    return f"{overrides_text} cannot be composed: {reason}"
 
 
 def _summarize(error: Exception) -> str:

@@ -1,4 +1,4 @@
-"""Hydra's search path and config source: the built-in YAML files first, then the user's."""
+"""Hydra plugins that find and read config files: the built-in YAML files first, then the user's."""
 
 from __future__ import annotations
 
@@ -124,8 +124,8 @@ class YamlFolder(ConfigSource):
         if not isinstance(config, DictConfig) or (not text.strip() and group in group_choices()):
             raise ConfigError(f"{path} contains no settings. Write KEY: VALUE.")
 
-        header = read_package(text) or ("_global_" if group in GLOBAL_GROUPS else None)
-        package = header or (subfolder.replace("/", ".") if group == "hydra" else group)
+        package_directive = read_package(text) or ("_global_" if group in GLOBAL_GROUPS else None)
+        package = package_directive or (subfolder.replace("/", ".") if group == "hydra" else group)
         package = package.removeprefix("_global_").lstrip(".")
         prefix = f"{package}." if package else ""
         tree: Any = OmegaConf.to_container(config, resolve=False)
@@ -148,7 +148,7 @@ class YamlFolder(ConfigSource):
         if tree != OmegaConf.to_container(config, resolve=False):
             config = OmegaConf.create(tree)
         result_class = _SchemaFreeResult if config_path.startswith("hydra/launcher/submitit_") else ConfigResult
-        return result_class(self.provider, self.full_path(), config, {"package": header})
+        return result_class(self.provider, self.full_path(), config, {"package": package_directive})
 
     def _find(self, config_path: str) -> Path:
         name = config_path.removesuffix(".yaml")
@@ -223,7 +223,7 @@ def initialize_hydra(folders: Sequence[Path]) -> Iterator[FileLog]:
     def detach() -> dict[type, Any]:
         return {cls: instances.pop(cls) for cls in list(instances) if cls.__name__ in _APPLICATION_STATE}
 
-    saved, log = detach(), FileLog(folders)
+    caller_singletons, log = detach(), FileLog(folders)
     token = _log.set(log)
     try:
         with hydra.initialize_config_dir(str(conf_dir()), **get_version_base_kwargs()):
@@ -231,4 +231,4 @@ def initialize_hydra(folders: Sequence[Path]) -> Iterator[FileLog]:
     finally:
         _log.reset(token)
         detach()
-        instances.update(saved)
+        instances.update(caller_singletons)

@@ -22,7 +22,10 @@ from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, Request, read_overrides
 
 UNSET_DIR = "."
-"""Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`. It leaves the run folder to `run.*`."""
+"""Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`.
+
+With this value, `run.output_dir` and `run.name` determine the run folder.
+"""
 RUN_DIRS, SWEEP_DIRS = ("hydra.run.dir",), ("hydra.sweep.dir", "hydra.sweep.subdir")
 _READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
 _READ_ONLY_REASON = "is set by Hydra and cannot be changed. Remove it."
@@ -113,14 +116,14 @@ def fill_runtime(config: DictConfig, request: Request, job_num: int | None) -> l
     except OmegaConfBaseException as error:
         return [f"{error.full_key}: {str(error).splitlines()[0]}"]
     if keys := _find_set_dirs(config, is_sweep=job_num is not None):
-        # `apply_directories` reports this error for jobs. A sweeper's config may lack the swept values.
+        # A sweeper's config may lack the swept values. For a job, `apply_directories` reports an unresolved directory.
         with suppress(ConfigError):
             hydra.runtime.output_dir = str(Path(*(_resolve_dir(config, key) for key in keys)).absolute())
     return errors
 
 
 def format_override_dirname(style: DictConfig, task: Iterable[str]) -> str:
-    """Join task overrides as `hydra.job.config.override_dirname` specifies."""
+    """Build `hydra.job.override_dirname` from the `task` overrides, with the separators and exclusions in `style`."""
     excluded = set(style.exclude_keys)
     # A value that interpolates the directory name cannot be part of it.
     items = [text for text in task if text.partition("=")[0].lstrip("+~") not in excluded and "${hydra" not in text]
@@ -136,8 +139,11 @@ def apply_directories(
     interpolates the other.
 
     Args:
+        config: The composed config, including its `hydra` node.
         run: The resolved `run` section; changed in place.
-        applied: Dotted key → unparsed value of the task overrides.
+        request: The parsed overrides.
+        applied: Dotted key → unparsed value, for the overrides outside `hydra.*`.
+        is_sweep: Whether the run is a job of a sweep.
 
     Raises:
         ConfigError: A directory cannot be resolved, or two overrides contradict each other.
@@ -145,15 +151,17 @@ def apply_directories(
     templates = _find_set_dirs(config, is_sweep=is_sweep)
     if not templates:
         return
-    text = " ".join(templates.values())
-    if "${run.name}" in text and run.get("name") is None:
-        raise ConfigError(f"{' and '.join(templates)}: {text} uses run.name, which is null. Set run.name=NAME.")
+    template_text = " ".join(templates.values())
+    if "${run.name}" in template_text and run.get("name") is None:
+        raise ConfigError(
+            f"{' and '.join(templates)}: {template_text} uses run.name, which is null. Set run.name=NAME."
+        )
     base_key, name_key = SWEEP_DIRS if is_sweep else RUN_DIRS * 2
     hydra_overrides = {override.key: override.text for override in request.hydra}
 
     def takes_effect(key: str, run_key: str) -> bool:
         value = applied.get(run_key, "null")
-        if key not in templates or value == "null" or "${" in value or run_key in text:
+        if key not in templates or value == "null" or "${" in value or run_key in template_text:
             return key in templates
         if key in hydra_overrides:
             raise ConfigError(f"{hydra_overrides[key]} and {run_key}={value} both set the run folder. Use only {key}.")
@@ -216,6 +224,12 @@ def check_mode(request: Request, *, is_sweep: bool) -> list[str]:
 
 
 def reject_hydra_overrides(overrides: Sequence[str], caller: str, *, allowed: Collection[str] = ()) -> None:
-    """Raise ConfigError for `hydra` overrides given to a command or function that does not start a Hydra job."""
+    """Raise ConfigError for `hydra` overrides given to a command or function that does not start a Hydra job.
+
+    Args:
+        overrides: All overrides.
+        caller: The name of the command or function, for messages.
+        allowed: The `hydra.*` keys to accept anyway.
+    """
     if unused := [override.text for override in read_overrides(overrides).hydra if override.key not in allowed]:
         raise ConfigError(*(f"{text}: applies to `llama-c4 train`, not to {caller}. Remove it." for text in unused))

@@ -19,6 +19,7 @@ def resolve_settings(
     """Convert a config to nested dictionaries.
 
     Args:
+        config: The config, or one of its sections.
         names: The top-level keys to convert; None for all.
         prefix: The config's own dotted key, with a trailing dot.
 
@@ -43,10 +44,10 @@ def resolve_settings(
             elif value is None and is_interpolation and (source := _find_null_source(config, name, key)):
                 unresolved[key] = f"it interpolates {source}, which is null. Set {source}=VALUE."
             else:
-                plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
+                plain_value = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
                 if is_interpolation and key in leaves():
-                    plain = _convert_interpolated(key, plain)
-                tree[name] = coerce_value(key, plain)
+                    plain_value = _convert_interpolated(key, plain_value)
+                tree[name] = coerce_value(key, plain_value)
         except OmegaConfBaseException as error:
             unresolved[key] = explain_unresolved(key, error)
     return tree, unresolved
@@ -78,9 +79,14 @@ def read_unresolved(config: DictConfig, name: str) -> Any:
 
 
 def _find_null_source(config: DictConfig, name: str, key: str) -> str | None:
-    """Return the key that a setting interpolates, to report that the interpolation resolved to null.
+    """Return the key that a null-valued setting interpolates, for the error message.
 
     Return None if null is acceptable: the setting is nullable and the value comes from a user-defined variable.
+
+    Args:
+        config: The section that contains the setting.
+        name: The setting's name within that section.
+        key: The setting's full dotted key.
     """
     source = str(read_unresolved(config, name)).strip("${}")
     is_nullable = key not in leaves() or any(type(None) in leaf.types for leaf in leaves()[key])

@@ -23,13 +23,13 @@ def is_config_dir_arg(text: str) -> bool:
 
 def join_config_dir_args(args: Iterable[str]) -> list[str]:
     """Merge each `--config-dir DIR` pair into the single argument `--config-dir=DIR`."""
-    result: list[str] = []
+    joined_args: list[str] = []
     for arg in args:
-        if result and result[-1] in (CONFIG_DIR, "-cd"):
-            result[-1] = f"{CONFIG_DIR}={arg}"
+        if joined_args and joined_args[-1] in (CONFIG_DIR, "-cd"):
+            joined_args[-1] = f"{CONFIG_DIR}={arg}"
         else:
-            result.append(arg)
-    return result
+            joined_args.append(arg)
+    return joined_args
 
 
 def split_config_dirs(args: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -58,11 +58,11 @@ def parse_config_dirs(text: str) -> list[Path]:
 
 def _resolve_entry(entry: str) -> Path:
     """Resolve an entry of Hydra's search path: a path, `file://PATH` or `pkg://PACKAGE`."""
-    scheme, _, rest = entry.rpartition("://")
+    scheme, _, location = entry.rpartition("://")
     if scheme != "pkg":
-        return Path(rest).expanduser()
+        return Path(location).expanduser()
     try:
-        spec = import_module(rest.replace("/", ".")).__spec__  # as in Hydra: importing may redirect a package
+        spec = import_module(location.replace("/", ".")).__spec__  # as in Hydra: importing may redirect a package
     except (ImportError, TypeError, ValueError):
         spec = None
     return Path(next(iter(spec.submodule_search_locations or ()), entry)) if spec is not None else Path(entry)

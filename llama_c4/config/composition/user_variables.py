@@ -46,31 +46,31 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
     settings += [(override.key, override.value) for override in (*request.task, *request.hydra)]
     # A top-level `seed` that is used only in run.name would label the runs without setting runtime.seed. So if a
     # variable is named like a setting that affects results, ignore references from run.*, hydra.* and logging.*.
-    recipe_names = {key.rpartition(".")[2] for key, (leaf, *_) in leaves().items() if leaf.kind == "recipe"}
-    referenced = {
+    result_affecting_names = {key.rpartition(".")[2] for key, (leaf, *_) in leaves().items() if leaf.kind == "recipe"}
+    referenced_names = {
         name
         for key, value in settings
         for name in re.findall(r"\$\{(?:oc\.[\w.]+:)?[\s.']*([\w-]+)", str(value))
-        if not (name in recipe_names - {"name", "version"} and key.startswith(("run.", "hydra.", "logging.")))
+        if not (name in result_affecting_names - {"name", "version"} and key.startswith(("run.", "hydra.", "logging.")))
     }
-    defined: Any = OmegaConf.to_container(composition.defaults.copy())
+    file_config: Any = OmegaConf.to_container(composition.defaults.copy())
     unknown, errors = [], []
     for name in names:
         overrides = [override for key, override in request.values.items() if key.split(".")[0] == name]
         group_files = [file for file in files if file.package.split(".")[0] == name]
-        is_deliberate = group_files or (name not in defined and all(override.prefix for override in overrides))
-        if name not in referenced and (not is_deliberate or _resembles_setting(name)):
+        is_deliberate = group_files or (name not in file_config and all(override.prefix for override in overrides))
+        if name not in referenced_names and (not is_deliberate or _resembles_setting(name)):
             unknown.append(name)
             continue
         for override in overrides:
             path, _, key = override.key.rpartition(".")
             if (
                 not override.prefix
-                and isinstance(parent := get_dotted(defined, path), dict | None)
+                and isinstance(parent := get_dotted(file_config, path), dict | None)
                 and key not in (parent or ())
             ):
                 errors.append(f"{override.text}: unknown setting. To add it, use +{override.text}.")
-        if name in referenced:
+        if name in referenced_names:
             continue
         misplaced = [
             f"{file.path}: {key} has no effect. Start the file with `# @package _global_`."

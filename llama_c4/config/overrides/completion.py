@@ -17,11 +17,11 @@ def complete_override(prefix: str, previous_args: Sequence[str] = ()) -> list[st
     `mo` → `model=`, `model.`; `model=5` → `model=50m`, `model=500m`; `lr_schedule.w` → the matching keys with `=`;
     `runtime.compile=` → its valid values.
     """
-    plus = prefix[: len(prefix) - len(prefix.lstrip("+"))]
-    partial = prefix.removeprefix(plus)
+    plus_signs = prefix[: len(prefix) - len(prefix.lstrip("+"))]
+    partial = prefix.removeprefix(plus_signs)
     key, equals, _ = partial.partition("=")
     candidates = [f"{key}={value}" for value in _list_values(key, previous_args)] if equals else _list_keys(key)
-    return [plus + candidate for candidate in candidates if candidate.startswith(partial)]
+    return [plus_signs + candidate for candidate in candidates if candidate.startswith(partial)]
 
 
 def _list_values(key: str, previous_args: Sequence[str]) -> list[str]:

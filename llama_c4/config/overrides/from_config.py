@@ -30,7 +30,7 @@ def to_overrides(config: RunConfig) -> list[str]:
     choices = _infer_choices(config)
     defaults, settings = flatten_keys(compose_defaults(choices)), flatten_keys(dataclasses.asdict(cast("Any", config)))
     if defaults.get("training.micro_batch_size") != config.training.micro_batch_size:
-        defaults[FIT_MICRO_BATCH] = False  # overriding micro_batch_size turns off automatic fitting
+        defaults[FIT_MICRO_BATCH] = False  # overriding micro_batch_size disables its automatic reduction
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
         settings |= {key: defaults[key] for key in _LEGACY_WANDB_DEFAULTS}
     changed = [key for key, value in settings.items() if key not in defaults or not _is_same(defaults[key], value)]
@@ -52,7 +52,7 @@ def format_override(key: str, value: Any) -> str:
 
 
 def _infer_choices(config: RunConfig) -> list[str]:
-    """Select each group's closest choice: the model by its shape, and the other groups by their variant name."""
+    """Select each group's closest choice: the model by its shape, and the other groups by their `name` setting."""
     shape = tuple(getattr(config.model, field) for field in SHAPE_FIELDS)
     names = {
         "model": get_model_names().get(shape, "llama"),

@@ -1,4 +1,8 @@
-"""Explain group choices and defaults lists that Hydra has rejected."""
+"""Explain group choices and defaults lists that Hydra has rejected.
+
+A *choice* is a file of a config group (`optim=adamw`). A *variant* is a value of a group's `name` setting
+(`topology.name=complete`); some variants have no file. `folders` always holds the user's config directories.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
 from llama_c4.config.schema import RunConfig
 
-# Group → the choice to select for variants that have no file of their own and are set with `GROUP.name`.
+# Group → the choice to select before setting `GROUP.name` to a variant that has no file.
 STARTING_CHOICES = {"topology": "packed4_awc"}
 PLUGIN_PACKAGES = {
     "optuna": "'llama-c4[optuna]'",
@@ -38,25 +42,25 @@ def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None
         return f"{choice.text}: unknown config group {name}. Available: {', '.join(sorted(group_choices()))}."
     if group not in group_choices() or value.startswith("["):
         return None
-    names = list_choices(group, folders)
+    valid_choices = list_choices(group, folders)
     if choice.prefix == "~":
         is_required = group in get_fields(RunConfig)
-        return f"{choice.text}: {group} is required. Choose one of {', '.join(names)}." if is_required else None
-    if value in names:
+        return f"{choice.text}: {group} is required. Choose one of {', '.join(valid_choices)}." if is_required else None
+    if value in valid_choices:
         return None
-    if (stem := value.rpartition("/")[2]) in names:
+    if (stem := value.rpartition("/")[2]) in valid_choices:
         return f"{choice.text}: give the choice without its directory: {group}={stem}"
-    if campaign := _explain_campaign(group, stem, folders):
-        return f"{group}={value}: {campaign}"
+    if campaign_hint := _explain_campaign(group, stem, folders):
+        return f"{group}={value}: {campaign_hint}"
     location_hint = "".join(f"; {_explain_missing_file(folder / group, value)}" for folder in folders)
     if not folders and group in ("experiment", "sweep"):
         location_hint = f"; for custom files, add {CONFIG_DIR}=FOLDER"
-    suggestion = _suggest_choice(group, value, names)
-    return f"{group}={value}: unknown choice. Available: {', '.join(names)}{location_hint}{suggestion}"
+    suggestion = _suggest_choice(group, value, valid_choices)
+    return f"{group}={value}: unknown choice. Available: {', '.join(valid_choices)}{location_hint}{suggestion}"
 
 
 def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> Iterator[str]:
-    """Yield a hint for each suspicious entry in the defaults list of a `_global_` file of `file_group`."""
+    """Yield a hint for each suspicious entry in the defaults list of a `# @package _global_` file in `file_group`."""
     if not isinstance(entries, list) or any(isinstance(entry, dict) and len(entry) != 1 for entry in entries):
         yield "defaults must be a list with one choice per line, such as `- override /model: tiny`"
         return
@@ -98,7 +102,7 @@ def _suggest_entry(group: str, choice: str, file_group: str, folders: Sequence[P
 
 
 def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:
-    """Suggest the campaign command if `name` is a campaign file. Otherwise return an empty string."""
+    """Suggest `llama-c4 campaign` if the file `name` defines a campaign (multi-stage sweep). Otherwise return ""."""
     for folder in (sweeps_dir(), *folders):
         path = folder / f"{name}.yaml"
         if group in ("experiment", "sweep") and path.is_file() and re.search("^stages:", path.read_text(), re.M):
@@ -120,12 +124,12 @@ def _suggest_choice(group: str, value: str, choices: Sequence[str]) -> str:
     if (group, value) == ("runtime", "tuned"):
         return "; to create it, run `llama-c4 benchmark` with this run's overrides"
     info = get_fields(RunConfig).get(group)
-    names = [name for name in get_variants(info) if name is not None] if info is not None else []
-    if value in names:
+    variant_names = [name for name in get_variants(info) if name is not None] if info is not None else []
+    if value in variant_names:
         return f"; use {format_variant_overrides(group, value)}"
-    if similar := _find_nearest_sizes(value, choices) or get_close_matches(value, [*choices, *names], n=1):
+    if similar := _find_nearest_sizes(value, choices) or get_close_matches(value, [*choices, *variant_names], n=1):
         return f"; did you mean {' or '.join(format_variant_overrides(group, name) for name in similar)}?"
-    variants_without_file = [name for name in names if name not in choices]
+    variants_without_file = [name for name in variant_names if name not in choices]
     return (
         f"; with {group}={STARTING_CHOICES[group]}, also {group}.name={'|'.join(variants_without_file)}"
         if variants_without_file

@@ -21,7 +21,7 @@ PRESET_KEYS = {
     "packed_epoch_tokens": "training.epoch_tokens",
 }
 _SPACED_OVERRIDE_PATTERN = re.compile(r"(?<![^\0])[^\0]*(?:(?:\0[=,]\0?|[=,]\0)(?![^\0]*=)[^\0]+)+")
-"""NUL-separated arguments that would be one override without the spaces around `=` or `,`."""
+"""Matches arguments, joined by NUL characters, that would be one override without the spaces around `=` or `,`."""
 
 
 def explain_spaces(arguments: Sequence[str]) -> list[str]:
@@ -31,7 +31,13 @@ def explain_spaces(arguments: Sequence[str]) -> list[str]:
 
 
 def explain_syntax(text: str, key: str, error: Exception) -> str:
-    """Explain why Hydra or OmegaConf could not parse an override."""
+    """Explain why Hydra or OmegaConf could not parse an override.
+
+    Args:
+        text: The whole override.
+        key: Its key.
+        error: The parser's exception.
+    """
     if "=" not in text:
         return f"{text}: expected KEY=VALUE. Use {_suggest_full_override(text)}."
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
@@ -85,7 +91,7 @@ def suggest_keys(key: str) -> str:
     same_name = [k for k in candidates if k.rsplit(".", 1)[-1] == name]
     keys_by_name = {k.rsplit(".", 1)[-1]: k for k in candidates}
     similar_name = [keys_by_name[e] for e in get_close_matches(name, keys_by_name, n=2, cutoff=0.75)]
-    nearest = get_close_matches(key, same_name, n=1, cutoff=0.85)  # Adam's parameter groups share their key names
+    nearest = get_close_matches(key, same_name, n=1, cutoff=0.85)  # many keys may end in the same name
     return " or ".join(nearest or same_name[:3] or get_close_matches(key, candidates, n=2, cutoff=0.75) or similar_name)
 
 
@@ -94,13 +100,13 @@ def explain_sweep(key: str, value: str, *, has_workers: bool = False) -> str:
 
     If `has_workers` is true, the run simulates several workers, so the user may have meant a per-worker list.
     """
-    variants = leaves().get(key, ())
+    schema_entries = leaves().get(key, ())
     fixes = ["add -m to run one job per value"]
-    if any(int in leaf.types for leaf in variants) and re.fullmatch(r"\d{1,3}(,\d{3})+", value):
+    if any(int in leaf.types for leaf in schema_entries) and re.fullmatch(r"\d{1,3}(,\d{3})+", value):
         fixes.insert(0, f"use {key}={value.replace(',', '')}")
-    if has_workers and any(leaf.is_per_worker for leaf in variants):
+    if has_workers and any(leaf.is_per_worker for leaf in schema_entries):
         fixes.append(f"put per-worker values in brackets: {key}=[{value}]")
-    if any(leaf.is_list for leaf in variants):
+    if any(leaf.is_list for leaf in schema_entries):
         fixes.append(f"put a list in brackets: {key}=[{value}]")
     if is_text_key(key):
         fixes.append(f"put text with commas in quotes: {key}='\"{value}\"'")

@@ -32,7 +32,7 @@ SWEEP_PARAMS = "hydra.sweeper.params"
 _HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
 _TEXT_FUNCTIONS = re.compile(r"(choice|shuffle|sort|tag|str)\((.*)\)", re.DOTALL)
 _NOT_TEXT = re.compile(r"(?<![^,(\s])([-+]?\.?\d[\d_.]*(e[-+]?\d+)?|true|false|inf|nan)(?![^,)\s])", re.IGNORECASE)
-"""A choice such as `1e-3`, which Hydra parses as a number or boolean unless it is quoted."""
+"""Matches a group choice such as `1e-3`, which Hydra parses as a number or boolean unless it is quoted."""
 
 
 @dataclass(frozen=True)
@@ -125,20 +125,20 @@ class Request:
 def read_overrides(arguments: Iterable[str]) -> Request:
     """Parse a command's overrides and collect all errors."""
     request = Request()
-    folder_arguments, texts = split_config_dirs(list(arguments))
+    folder_arguments, override_texts = split_config_dirs(list(arguments))
     for text in folder_arguments:
         try:
             request.folders += parse_config_dirs(text)
         except ConfigError as error:
             request.errors += error.messages
     errors: list[str] = []
-    for text in texts:
+    for text in override_texts:
         try:
             _add_override(request, text)
         except ConfigError as error:
             errors += error.messages
     if errors:
-        request.errors += explain_spaces(texts) or errors
+        request.errors += explain_spaces(override_texts) or errors
     for section in sorted(get_nullable_sections() & request.values.keys()):
         nested_overrides = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
         request.errors += [
@@ -167,9 +167,9 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     """Split an argument into prefix, key and value, and translate the spellings that Hydra itself would reject."""
     if (escaped := text.encode("utf-8", "backslashreplace").decode()) != text:
         raise ConfigError(f"{escaped}: not valid UTF-8. Enter the value in UTF-8.")
-    head, equals, value = text.partition("=")
-    key = head.lstrip("+~")
-    prefix, key = head.removesuffix(key), key.strip()
+    prefixed_key, equals, value = text.partition("=")
+    key = prefixed_key.lstrip("+~")
+    prefix, key = prefixed_key.removesuffix(key), key.strip()
     if prefix == "~" and equals:
         raise ConfigError(f"{text}: a deletion takes no value. Use ~{key}.")
     # Check these here: Hydra would accept an empty key, and a carriage return inside a value that we have quoted.

@@ -1,4 +1,4 @@
-"""Mutually exclusive settings, such as the three units of the budget, of which exactly one has a value."""
+"""Mutually exclusive settings, such as the token budget in its three units. Exactly one must have a value."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def is_local_tokenizer(tokenizer: str) -> bool:
 
 
 def check_exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
-    """Yield an error for each quantity that is set by no key or by several."""
+    """Yield an error for each quantity that is set by no key or by several. `overridden` lists command-line keys."""
     for quantity, keys in EXCLUSIVE_KEYS.items():
         values = {key: attrgetter(key)(config) for key in keys}
         set_keys = [key for key in keys if values[key] is not None]

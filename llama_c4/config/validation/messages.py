@@ -18,7 +18,7 @@ UNKNOWN_KEY = "unexpected_keyword_argument"
 """Pydantic's error type for a key that a dataclass does not have."""
 _SUFFIX_MULTIPLIERS = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
 _NEEDS_QUOTES = re.compile(r"[-+]?[0-9.]+([eE][-+]?[0-9]+)?|true|false|null|\s.*|.*\s|", re.IGNORECASE | re.DOTALL)
-"""A string that YAML would read differently without quotes."""
+"""Matches a string that YAML would read differently without quotes."""
 
 
 def translate_validation_error(

@@ -46,7 +46,8 @@ from llama_c4.config.validation.worker_rules import (
 )
 
 MAX_NAME_BYTES = 200
-# Key → (controlling key, its value that enables the key, an example value if the key is then required or else None).
+# Key → (controlling key, enabling value, example). A key applies only if its controlling key has the enabling value.
+# It is then required, unless the example, which error messages suggest, is None.
 DEPENDENT_KEYS = {
     "topology.matching_seed": ("topology.name", "random_matching", "NUMBER"),
     "topology.matrix_file": ("topology.name", "matrix", "FILE.json"),
@@ -215,13 +216,13 @@ def check_measurements(config: RunConfig) -> Iterator[str]:
 
 
 def list_measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
-    """List the `dynamics` measurements that are enabled, by a cadence or by `on_event`."""
-    cadences = {name: getattr(dynamics, name) for name in get_args(DynamicsName)}
-    return [name for name, cadence in cadences.items() if cadence is not None or name in dynamics.on_event]
+    """List the `dynamics` measurements that run periodically or after an event (`dynamics.on_event`)."""
+    schedules = {name: getattr(dynamics, name) for name in get_args(DynamicsName)}
+    return [name for name, schedule in schedules.items() if schedule is not None or name in dynamics.on_event]
 
 
 def check_extension(config: RunConfig) -> Iterator[str]:
-    """Allow `training.extend` only if the updates already trained would be the same with a larger budget."""
+    """Allow `training.extend` only if the updates already trained would be the same with a larger token budget."""
     schedule, topology, optim = config.lr_schedule, config.topology, config.optim
     if not config.training.extend:
         return

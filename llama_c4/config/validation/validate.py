@@ -1,4 +1,8 @@
-"""Validate a config tree against the schema and the cross-key rules, and report all errors together."""
+"""Validate a config tree (nested dictionaries) against the schema and the cross-key rules, and report all errors.
+
+A *leaf* is the schema entry of one setting. A *variant* is one of the dataclasses between which a section's `name`
+selects, such as `AdamWConfig` for `optim.name=adamw`.
+"""
 
 from __future__ import annotations
 
@@ -140,13 +144,19 @@ class TreeValidator:
             variants, section = get_variants(info), self.tree.get(group)
             if None in variants or not isinstance(section, dict):
                 continue
-            name, selected = section.get("name"), get_dotted(self.fallback, f"{group}.name")
-            base = name if selected is None else selected
-            compatible = [str(n) for n in variants if isinstance(base, str) and variants[n] is variants.get(base)]
-            if not isinstance(name, str) or name not in compatible:
-                self.errors.append(_explain_variant(group, name, selected, list(map(str, variants)), compatible))
+            name, selected_name = section.get("name"), get_dotted(self.fallback, f"{group}.name")
+            reference_name = name if selected_name is None else selected_name
+            compatible_names = [
+                str(n)
+                for n in variants
+                if isinstance(reference_name, str) and variants[n] is variants.get(reference_name)
+            ]
+            if not isinstance(name, str) or name not in compatible_names:
+                self.errors.append(
+                    _explain_variant(group, name, selected_name, list(map(str, variants)), compatible_names)
+                )
                 reported |= {group, f"{group}.name"}
-                section["name"] = selected
+                section["name"] = selected_name
         self.invalid_keys |= reported
         return reported
 
@@ -213,14 +223,14 @@ class TreeValidator:
         return f"{text}: unknown setting. Remove it, or rename it to {VARS_KEY}.{key} to record it with the run."
 
     def _explain_invalid_value(self, leaf: Leaf, value: Any, entry: int | None) -> str:
-        raw, default = self.overrides.get(leaf.key), get_dotted(self.fallback, leaf.key)
+        override_text, default = self.overrides.get(leaf.key), get_dotted(self.fallback, leaf.key)
         details = []
         if entry is not None and len(value) > 1:
             details.append(f"entry {entry + 1} is {format_value(value[entry])}")
         has_default = default is not None or _parent(leaf.key) not in get_nullable_sections()
-        if raw is not None and has_default:
+        if override_text is not None and has_default:
             details.append(f"{'saved value' if self.is_saved else 'default'}: {format_value(default)}")
-        return format_invalid_value(leaf, value, raw=raw, detail="; ".join(details))
+        return format_invalid_value(leaf, value, raw=override_text, detail="; ".join(details))
 
 
 def _validate_schema(tree: Tree) -> tuple[RunConfig | None, dict[str, _SchemaError]]:

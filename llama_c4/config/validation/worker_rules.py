@@ -1,6 +1,7 @@
-"""Cross-key rules for packed workers (simulated decentralized training in one process).
+"""Cross-key rules for packed workers (model replicas that simulate decentralized training in one process).
 
-They cover the batch size, data streams, seeds, per-worker lists and topology. See `rules` for the conventions.
+They cover the batch size, the workers' data streams, seeds, per-worker lists and the gossip topology. With
+`topology.name=identity` the workers never average their parameters. See `rules` for the message conventions.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ def check_mixing(config: RunConfig) -> Iterator[str]:
 
 
 def check_num_workers(name: str, num_workers: int) -> str | None:
-    """Return an error message if a topology does not support this number of workers. All support a single worker."""
+    """Return an error if the topology `name` does not support this number of workers. One worker always works."""
     if name == "reciprocal_ring" and num_workers % 2 and num_workers > 1:
         expected, nearest = "an even number", (num_workers - 1, num_workers + 1)
     elif name == "reciprocal_exponential" and num_workers & (num_workers - 1):

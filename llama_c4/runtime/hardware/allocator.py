@@ -28,6 +28,8 @@ def configure_allocator(choice: Literal["auto", "retain", "default"], *, on_cpu:
 
     Args:
         choice: `auto` means `retain` on CPU if the C library supports it, except in calls of the Python API.
+        on_cpu: Whether the run computes on the CPU.
+
     Returns:
         The applied setting.
     Raises:

@@ -31,7 +31,7 @@ Kernels = Literal["avx512", "default"]
 VENDOR_CHECK_FUNCTION = "mkl_serv_intel_cpu_true"
 LOAD_OPCODE, TRAILING_CODE = b"\x8b\x05", b"\x85\xc0\x78\x01\xc3"
 OFFSET_BYTES = 4
-UNKNOWN, NO, YES = -1, 0, 1
+UNKNOWN, NO, YES = -1, 0, 1  # values of MKL's cached "is this an Intel CPU" flag
 
 
 def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool) -> Kernels:
@@ -39,8 +39,11 @@ def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool)
 
     Args:
         choice: Only `avx512` patches MKL. For `auto` in a resumed run, see `restore_kernels`.
+        on_cpu: Whether the run computes on the CPU.
+
     Returns:
-        `avx512` if MKL is known to use these kernels, else `default`.
+        `avx512` if MKL is known to use its AVX-512 kernels, else `default`.
+
     Raises:
         ConfigError: `avx512` is not available.
     """
