@@ -1,8 +1,9 @@
 """Compose and validate every run that a campaign could train, before any job is submitted.
 
-A recipe is one combination of the settings that the campaign varies. It is not known in advance which recipes will be
-promoted to a later stage, so all possible recipes are composed. This way no job fails on an invalid config, and later
-edits to the YAML files do not affect the jobs.
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
+(`recipe` in the code) is one combination of the swept values, without the seed. It is not known in advance which
+configurations will be promoted to a later stage, so all possible configurations are composed. This way no job fails on
+an invalid config, and later edits to the YAML files do not affect the jobs.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class CandidateRun:
     """A run that a stage may train, depending on the promotions.
 
     Attributes:
-        recipe: The varied settings, without the seed.
+        recipe: The swept values, without the seed.
         config: The run's config, with a run folder inside the campaign's folder.
         hydra_overrides: The command's overrides of `hydra/launcher` and of Hydra's job settings.
     """
@@ -61,10 +62,12 @@ class CandidateRun:
 def compose_candidates(
     definition: CampaignDefinition, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> dict[str, list[CandidateRun]]:
-    """Return stage → candidate runs, with the recipes in file order and the seeds varying fastest.
+    """Return stage → candidate runs, with the configurations in file order and the seeds varying fastest.
 
     Args:
-        hydra_overrides: See `CandidateRun`. They are needed because a launcher file may also set run settings.
+        folder: The campaign's folder.
+        hydra_overrides: See `CandidateRun`. They take part in composition because a launcher file may also set run
+            settings.
     Raises:
         ConfigError: Some runs are invalid. An error shared by all runs of a stage is reported once.
     """
@@ -142,7 +145,7 @@ def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
-    """Format a recipe as overrides. Config group choices are not quoted."""
+    """Format a configuration as overrides. Config group choices are not quoted."""
     return [f"{k}={v}" if k in group_choices() else format_override(k, v) for k, v in recipe.items()]
 
 

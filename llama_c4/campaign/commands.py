@@ -1,4 +1,4 @@
-"""The campaign commands: `campaign`, `status`, `collect`, `cancel` and `resume`."""
+"""The commands for campaigns (sequences of sweeps): `campaign`, `status`, `collect`, `cancel` and `resume`."""
 
 from __future__ import annotations
 
@@ -49,12 +49,13 @@ def run_campaign(
         file: A campaign file, or the name of a built-in campaign.
         on: The launcher given with `--on`, if any.
         folder: The campaign's folder; None means outputs/campaigns/NAME.
-        rates: Throughputs for the cost forecast in targets (predicted tokens) per second, as NUMBER or STAGE=NUMBER.
+        rates: Throughputs for the cost forecast in tokens per second, as NUMBER or STAGE=NUMBER.
+        dry_run: Print the forecast and the jobs without writing or submitting anything.
         overrides: Config directories, the launcher and its settings, from the command line.
         outputs: The directory whose finished runs provide throughputs for the forecast.
     Returns:
-        The exit code. If this process waited for the jobs, it is 75 if a job was stopped, or else 1 if a job did not
-        succeed. Otherwise it is 0.
+        The exit code. If this process waited for the jobs, it is `EXIT_STOPPED` (75) if a job was stopped, or else 1 if
+        a job did not succeed. Otherwise it is 0.
     Raises:
         ConfigError: The file, a run or a token cache is invalid, or the folder holds another campaign.
     """
@@ -88,13 +89,14 @@ def run_campaign(
 def show_status(folder: Path) -> int:
     """Print the status of every job and run."""
     campaign = open_campaign(folder)
+    # `campaign.on` is the name of the launcher.
     statuses = load_cluster(campaign.on).read_statuses(folder, build_stages(campaign.definition, on=campaign.on))
     print(format_status_table(statuses, read_results(campaign)))
     return 0
 
 
 def collect(folder: Path) -> int:
-    """Print the rankings, and write comparison.json and the presets (experiment files of the best recipes)."""
+    """Print the rankings, and write comparison.json and an experiment file for each of the best configurations."""
     campaign = open_campaign(folder)
     results = read_results(campaign)
     print(format_rankings(results))
@@ -119,7 +121,7 @@ def resume(folder: Path) -> int:
 
 
 def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
-    """Submit the missing jobs and return the exit code. Wait for local jobs, unless `detach` is set."""
+    """Submit the missing jobs and return the exit code. Wait for local jobs, unless the launcher detaches."""
     num_new = submit_campaign(campaign, cluster)
     folder, stages = campaign.folder, build_stages(campaign.definition, on=campaign.on)
     is_detached = any(stage.resources.detach for stage in stages)

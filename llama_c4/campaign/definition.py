@@ -1,4 +1,4 @@
-"""Find, load and compare campaign files. `schema.py` describes their keys."""
+"""Find, load and compare the files that define campaigns (sequences of sweeps). `schema.py` describes their keys."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def load_definition(path: Path, *, check_size: bool = False) -> CampaignDefiniti
 
 
 def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool = False) -> CampaignDefinition:
-    """Validate a campaign given as nested values; see `load_definition`."""
+    """Validate a campaign's parsed YAML. `source` is its file, for error messages; see also `load_definition`."""
     try:
         definition = TypeAdapter(CampaignDefinition).validate_json(json.dumps(tree))
     except ValidationError as error:

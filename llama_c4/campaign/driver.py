@@ -1,10 +1,10 @@
 """Set up a campaign's folder and submit its job graph. Running the same command again resumes the campaign.
 
 All stages are submitted at once, so no driver process has to keep running on SLURM. Training job arrays alternate with
-selection jobs, which promote the best recipes (hyperparameter combinations). A selection job starts when the preceding
-runs have ended in any state, and the next array starts when the selection has succeeded. Each array has enough jobs for
-the maximum number of promoted recipes; unneeded jobs end as `skipped`. A race (a stage that adds seeds in rounds and
-eliminates recipes after each round) has one array and one selection job per round.
+selection jobs, which promote the best hyperparameter configurations to the next stage. A selection job starts when the
+preceding runs have ended in any state, and the next array starts when the selection has succeeded. Each array has
+enough jobs for the maximum number of promoted configurations; unneeded jobs end as `skipped`. A race (a stage that adds
+seeds in rounds and eliminates configurations after each round) has one array and one selection job per round.
 """
 
 from __future__ import annotations
@@ -71,6 +71,9 @@ def set_up_campaign(
     If an earlier setup was interrupted, it is repeated. If the folder is already set up, only the resources and Hydra
     settings are updated, for the jobs that are submitted from now on.
 
+    Args:
+        candidates: Stage → every run that it could train.
+        on: The launcher's name.
     Raises:
         ConfigError: The folder holds another campaign. The message lists the differences.
         CheckpointError: The folder cannot be created or used, or another process is setting it up.
@@ -100,7 +103,7 @@ def submit_campaign(campaign: Campaign, cluster: Cluster) -> int:
 
 
 def build_stages(definition: CampaignDefinition, *, on: str) -> list[Stage]:
-    """Build the job graph: runs, selection, runs, selection, …, runs.
+    """Build the job graph for the launcher named `on`: runs, selection, runs, selection, …, runs.
 
     Raises:
         ConfigError: A resource setting is unknown or has an invalid value.
@@ -152,7 +155,7 @@ def _write_campaign(
 
 
 def _check_usable(folder: Path) -> None:
-    """Reject a non-empty folder that does not belong to a campaign. The study's question file is ignored."""
+    """Reject a non-empty folder that does not belong to a campaign. The research question's file is ignored."""
     if not folder.exists():
         return
     names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
@@ -188,6 +191,7 @@ def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun])
     for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
         # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
         with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTED_OVERRIDES)
+        # `recipe_identity` is the hash of the settings that affect a run's result.
         if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
             differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)

@@ -1,6 +1,7 @@
 """A campaign's HTML report: cost, rankings, loss-versus-learning-rate plots, heat maps and presets, then the runs.
 
-A recipe is one combination of the settings that the campaign varies, and a preset is a recipe as an experiment file.
+A campaign is a sequence of sweeps (stages). A configuration (`recipe` in the code) is one combination of the swept
+values, and a preset is an experiment file that reproduces a configuration.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ LOSS_EXPLANATION = (
 
 
 def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] = ()) -> None:
-    """Write a campaign's report with its figures. If the folder is writable, also write the files of `collect`.
+    """Write a campaign's report with its figures and, if the folder is writable, comparison.json and the presets.
 
     Args:
         out: The HTML file to write.
-        formats: File formats in which the figures are also saved; see `write_report`.
+        formats: File formats, such as `pdf`, in which the figures are also saved separately.
     Raises:
         CheckpointError: The folder holds no campaign, or none of its runs has started.
         ConfigError: `out` is a folder.
@@ -75,6 +76,7 @@ def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup
         _render_cost_cards(stages),
         element("p.muted", LOSS_EXPLANATION),
         element("p.muted", CAPTION)
+        # `noise` is the seed variance.
         if any(significance.ranking.noise for significance in significance_by_stage.values())
         else EMPTY_MARKUP,
         [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
@@ -128,12 +130,12 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
 def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
     reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
     estimate = significance.find_estimate(entry.recipe)
-    half_width = estimate.reach if estimate else None
+    half_width = estimate.reach if estimate else None  # half-width of the 95% confidence interval
     return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=half_width, reason=reason)
 
 
 def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:
-    """Render the ranking table, with tie-breaks and the reasons why recipes are unranked."""
+    """Render the ranking table, with tie-breaks and the reasons why configurations are unranked."""
     keys = list(stage.ranking[0].recipe)
     headings = [element("th.number", "rank"), *(element("th", key) for key in keys), element("th.number", "loss")]
     headings += [element("th", "may be the best"), element("th.number", "Δ loss")]
@@ -144,6 +146,7 @@ def _render_ranking(stage: StageResult, significance: StageSignificance) -> Mark
 
 def _render_row(stage: StageResult, entry: RankedRecipe, estimate: RankingEntry | None, keys: Sequence[str]) -> Markup:
     seeds = format_count(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
+    # `tie` is a note on how equal losses were ordered.
     remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
     return element(
         "tr",

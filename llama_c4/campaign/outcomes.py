@@ -1,4 +1,4 @@
-"""Read the outcomes of a stage's runs from their run folders, ignoring job states. Does not import torch."""
+"""Read the outcomes of a campaign stage's runs from their run folders, ignoring job states. Does not import torch."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from llama_c4.results.run_summary import RunSummary, read_run
 def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:
     """Read the summary of a planned run, or return None if its run folder does not exist yet."""
     try:
-        return read_run(folder / run.run)
+        return read_run(folder / run.run)  # `run.run`: the run folder, relative to the campaign's folder
     except CheckpointError:
         return None
 
@@ -33,15 +33,17 @@ def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
         loss=loss,
         reason=reason,
         is_final=not reason or (summary is not None and bool(_describe_divergence(summary))),
-        ties=run.ties,
+        ties=run.ties,  # values of the tie-breaker settings
     )
 
 
 def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
-    """Read the outcomes of a stage's first `rounds` rounds of seeds. Only a race has more than one round.
+    """Read the outcomes of the runs in a stage's first `rounds` rounds.
+
+    Only a race (a stage that adds seeds in rounds and eliminates configurations in between) has more than one round.
 
     Raises:
-        CheckpointError: A round has no plan yet.
+        CheckpointError: A round has no plan.json (its list of runs) yet.
     """
     outcomes: list[Outcome] = []
     for round_ in definition.list_rounds(stage)[:rounds]:
@@ -64,9 +66,9 @@ def explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
     if summary.status.get("state") == "failed":
         return f"failed: {summary.status.get('message') or ''}"
     if summary.status.get("state") != "finished":
-        progress = format_percent(summary.targets, summary.total_targets)
+        progress = format_percent(summary.targets, summary.total_targets)  # `targets` counts tokens
         return f"not finished: {summary.state}, {progress} done"
-    if summary.result.get("recipe_identity") != run.recipe_identity:
+    if summary.result.get("recipe_identity") != run.recipe_identity:  # hash of the settings that affect the result
         return f"{summary.path} holds a run of another recipe"
     if summary.final_loss is None:
         return "finished without a final evaluation (evaluation.full_at_end=false)"

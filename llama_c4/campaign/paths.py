@@ -1,15 +1,16 @@
 """The layout of a campaign folder, in addition to the files in `llama_c4.launch.stages`.
 
-`schema.py` defines the terms recipe and race.
+A campaign is a sequence of sweeps (stages), each of which promotes its best hyperparameter configurations to the next.
+A race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.
 
     campaign.yaml                  the validated definition; its presence marks the setup as complete
     cluster.json                   the campaign's launcher
     stages/NAME/candidates.json    every run that the stage could train, for any promotions
     stages/NAME/configs/007.yaml   their resolved configs, frozen at submission
     stages/NAME/plan.json          the candidates to train: job k trains entry k
-    stages/NAME/look-5.json        race only: the interim analysis at five seeds per recipe
+    stages/NAME/look-5.json        race only: the interim analysis at five seeds per configuration
     stages/NAME@5/plan.json        race only: the runs of the round before that analysis
-    stages/NAME/selection.json     the stage's ranking and promoted recipes, once they are decided
+    stages/NAME/selection.json     the stage's ranking and promoted configurations, once they are decided
     runs/NAME/                     the stage's run folders
     presets/, comparison.json      written by `llama-c4 collect` and `llama-c4 report`
 """

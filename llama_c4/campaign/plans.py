@@ -1,4 +1,4 @@
-"""Read and write a stage's candidates (the runs it could train) and its plan (the runs it does train)."""
+"""Read and write a campaign stage's candidates (the runs it could train) and its plan (the runs it does train)."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class PlannedRun:
     Attributes:
         config: Path of the resolved config, relative to the campaign's folder.
         run: Path of the run folder, relative to the campaign's folder.
-        recipe: The varied settings, without the seed.
-        ties: Tie-breaker key → its value in the config.
+        recipe: The run's configuration: the values of the swept settings, without the seed.
+        ties: Key → value of the settings that break ties between equal losses.
         recipe_identity: Hash of all settings in the config that affect the result.
     """
 
@@ -43,7 +43,12 @@ class PlannedRun:
 def write_candidates(
     folder: Path, stage: str, candidates: Sequence[CandidateRun], *, ties: tuple[str, ...]
 ) -> list[PlannedRun]:
-    """Write the resolved config of each candidate, and then the list of candidates."""
+    """Write the resolved config of each candidate, and then the list of candidates.
+
+    Args:
+        folder: The campaign's folder.
+        ties: The keys of the settings that break ties between equal losses.
+    """
     make_folder(stage_folder(folder, stage))
     make_folder(stage_folder(folder, stage) / "configs")
     planned = []
@@ -88,6 +93,7 @@ def select_candidates(
     """Return the candidates of a stage that match one of `recipes` and `seeds`, in the order of `recipes`.
 
     Args:
+        recipes: The selected configurations, each as swept key → value.
         keys: The settings that each of `recipes` contains. Candidates are matched on these settings only.
     """
     runs_by_recipe: dict[str, list[PlannedRun]] = {}

@@ -57,7 +57,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 logger = get_logger(__name__)
 
 QUICK_BENCHMARK = TimingProtocol(warmup=1, windows=1, updates=3, use_real_data=False, limit_seconds=600)
-"""Gives the training time to one significant digit. Use `llama-c4 benchmark` for precise comparisons."""
+"""A short benchmark, accurate to one significant digit. Use `llama-c4 benchmark` for precise comparisons."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,7 +103,9 @@ def run_preflight(
         args: Overrides, or a campaign file.
         multirun: Treat the overrides as a sweep.
         on: The launcher of a campaign; None means this machine.
-        rates: Throughputs in targets (predicted tokens) per second, as NUMBER or STAGE=NUMBER.
+        rates: Throughputs in tokens per second, as NUMBER or STAGE=NUMBER.
+        measure: Benchmark a few updates on this machine to get the throughput.
+        records: The file that stores benchmark results.
     Raises:
         ConfigError: The runs could not start or finish. All errors are listed.
     """
@@ -242,7 +244,7 @@ def _suggest_measure_commands(args: Sequence[str]) -> Iterator[str]:
 
 
 def _run_benchmark(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
-    """Time a few updates and record them as a benchmark. Raises TrainingError on failure."""
+    """Time a few updates and add the result to the file `records`. Raises TrainingError on failure."""
     check_output_writable(records)
     runtime = build_runtime(config.runtime)
     micro_batch_size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
@@ -311,6 +313,7 @@ def _check_shared_resources(workload: Workload, stage_forecasts: Sequence[Foreca
     """Check the token caches, the disk space, the launcher's limits and the time limits."""
     for runs in workload.runs.values():
         yield from check_data(runs)
+    # `working_bytes`: temporary disk space that a run needs while it trains.
     required_bytes = sum(f.disk_bytes for f in stage_forecasts) + max(f.working_bytes for f in stage_forecasts)
     if required_bytes > free_bytes:
         yield (

@@ -18,6 +18,7 @@ def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) 
 
     Args:
         config_file: The run's resolved config, from which the values of the overridden keys are read.
+        comment: The line of text at the top of the file.
     """
     parsed = read_overrides(overrides)
     settings = dataclasses.asdict(cast("Any", load_config(config_file)))

@@ -1,9 +1,10 @@
-"""Combine a campaign file with the launcher's settings.
+"""Combine the file of a campaign (a sequence of sweeps) with the launcher's settings.
 
 For training jobs, the sources from lowest to highest precedence are: the launcher's files, the campaign's `resources`,
-the stage's `resources`, the command line. Selection jobs, which only rank results, get the launcher's settings except
-the GPU, CPU, memory and time requests, overridden by `select_resources`. The merged settings are stored with the
-campaign, so `llama-c4 resume` does not need the launcher's files.
+the stage's `resources`, the command line. Each source is read into a `Layer` (field → setting). Selection jobs, which
+only rank results, inherit the launcher's settings except the GPU, CPU, memory and time requests; the campaign's
+`select_resources` takes precedence. The merged settings are stored with the campaign, so `llama-c4 resume` does not
+need the launcher's files.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ TRAINING_ONLY = ("gpu", "gres", "tres", "cpus", "mincpus", "mem", "time", "exclu
 
 
 class ConfiguredCampaign(NamedTuple):
-    """A validated campaign whose definition holds the final resources of all jobs; `on` is the launcher."""
+    """A validated campaign whose definition holds the final resources of all jobs; `on` is the launcher's name."""
 
     definition: CampaignDefinition
     folder: Path
@@ -67,9 +68,11 @@ def configure_campaign(
     """Compose all runs of a campaign and determine its launcher and resources, without writing anything.
 
     Args:
+        file: A campaign file, or the name of a built-in campaign.
         overrides: Config folders, the launcher, its settings and Hydra's job settings, from the command line.
+        outputs: The root output directory.
         folder: The campaign's folder; None means `outputs/campaigns/NAME`.
-        on: The value of `--on`.
+        on: The launcher given with `--on`, if any.
         default_launcher: Used if neither the command line nor a config file selects a launcher.
     Raises:
         ConfigError: An override, the file or one of its runs is invalid.
@@ -104,7 +107,7 @@ def configure_campaign(
     resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
     definition = _store_resources(definition, layers)
     # Same values as the stored resources, but these also record how the user wrote each setting, for error messages.
-    stages = [
+    stages = [  # `STAGE@N` names a later round of seeds of STAGE, and gets that stage's resources
         dataclasses.replace(
             stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECTION_JOB_PREFIX])
         )

@@ -1,8 +1,9 @@
-"""Collect a campaign's results: runs, rankings, selections, cost, and presets (experiment files) of the best recipes.
+"""Collect a campaign's results: runs, rankings, promotions, cost and presets.
 
-A recipe is one hyperparameter combination. A race is a stage that adds seeds in rounds and eliminates recipes at an
-interim analysis after each round. Everything is read from the campaign's folder on demand, so results are also
-available while the campaign is running.
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
+(`recipe` in the code) is one combination of the swept values, and a preset is an experiment file that reproduces it. A
+race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.
+Everything is read from the campaign's folder on demand, so results are also available while the campaign is running.
 """
 
 from __future__ import annotations
@@ -33,10 +34,12 @@ class StageResult:
     """The current results of a stage.
 
     Attributes:
-        rounds: Round name → (run, summary or None if not started) pairs. Rounds that have no plan yet are omitted.
+        rounds: Round name → (run, summary or None if not started) pairs. Rounds whose runs are not chosen yet are
+            omitted.
         ranking: The current ranking. In a race, it uses the runs up to the latest interim analysis.
         analyses: The interim analyses of a race.
-        selection: The stored selection; None until it is made, and for the last stage.
+        selection: The contents of selection.json, which lists the promoted configurations; None until they are chosen,
+            and for the last stage.
     """
 
     name: str
@@ -55,16 +58,16 @@ class StageResult:
 
     @property
     def late_recipes(self) -> list[RankedRecipe]:
-        """The recipes whose runs finished only after the selection, too late to be promoted."""
+        """The configurations whose runs finished only after the selection, too late to be promoted."""
         if self.selection is None:
             return []
         missing = [ranked["recipe"] for ranked in self.selection["missing"]]
         return [ranked for ranked in self.ranking if ranked.rank is not None and dict(ranked.recipe) in missing]
 
     def get_verdict(self, recipe: Mapping[str, Any]) -> str:
-        """Return the latest interim analysis's verdict on a recipe, or "" if there is none."""
+        """Return the latest interim analysis's verdict on a configuration, or "" if there is none."""
         verdicts = [
-            entry["said"]
+            entry["said"]  # the verdict as text
             for analysis in self.analyses
             for entry in analysis["recipes"]
             if entry["recipe"] == dict(recipe)
@@ -72,7 +75,7 @@ class StageResult:
         return verdicts[-1] if verdicts else ""
 
     def list_reasons(self, ranked: RankedRecipe) -> list[str]:
-        """List the reasons why runs of a recipe have no loss, unless a race's verdict already includes them."""
+        """List the reasons why runs of a configuration have no loss, unless a race's verdict already includes them."""
         reasons = [f"{label}: {reason}" for label, reason in ranked.reasons.items()]
         return [] if self.get_verdict(ranked.recipe) else reasons
 
@@ -147,6 +150,7 @@ def build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[
         "folder": str(campaign.folder),
         "on": campaign.on,
         "time": current_timestamp(),
+        # "shown" holds the results of the significance tests.
         "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],
         "cost": dataclasses.asdict(compute_cost(stages)),
     }
@@ -157,7 +161,7 @@ def _serialize_stage(stage: StageResult) -> dict[str, Any]:
         "stage": stage.name,
         "runs": [_serialize_run(run, summary) for run, summary in stage.runs],
         "ranking": [dataclasses.asdict(ranked) for ranked in stage.ranking],
-        "looks": stage.analyses,
+        "looks": stage.analyses,  # the interim analyses
         "selection": stage.selection,
         "late": [ranked.recipe for ranked in stage.late_recipes],
         "cost": dataclasses.asdict(compute_cost([stage])),
@@ -177,7 +181,7 @@ def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any
     if summary is not None:
         record |= {
             "state": summary.state,
-            "best_subset_loss": summary.best_subset_loss,
+            "best_subset_loss": summary.best_subset_loss,  # lowest periodic loss on the validation subset
             "num_parameters": summary.num_parameters,
             "targets": summary.targets,
             "total_targets": summary.total_targets,
@@ -186,23 +190,25 @@ def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any
             "elapsed_seconds": summary.seconds("elapsed_seconds"),
             "peak_memory_bytes": summary.peak_memory_bytes,
         }
-    return to_strict(record)
+    return to_strict(record)  # non-finite numbers become null
 
 
 def build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, str]:
-    """Return preset name → YAML text, for all promoted recipes and the best recipe of the last stage."""
+    """Return preset name → YAML text, for all promoted configurations and the best configuration of the last stage."""
     presets: dict[str, str] = {}
     for stage in stages:
         is_last = campaign.definition.next_stage(stage.name) is None
-        seen: list[Mapping[str, Any]] = []
+        exported_recipes: list[Mapping[str, Any]] = []
         for ranked in stage.ranking:
             promoted_recipe = {key: ranked.recipe[key] for key in campaign.definition.promoted_keys(stage.name)}
             needs_preset = (
-                ranked.rank == 1 if is_last else promoted_recipe in stage.promoted and promoted_recipe not in seen
+                ranked.rank == 1
+                if is_last
+                else promoted_recipe in stage.promoted and promoted_recipe not in exported_recipes
             )
             if ranked.rank is None or not needs_preset:
                 continue
-            seen.append(promoted_recipe)
+            exported_recipes.append(promoted_recipe)
             run = next(run for run, _ in stage.runs if run.recipe == ranked.recipe)
             name = f"{campaign.definition.name}-{stage.name}-{ranked.rank}"
             comment = (

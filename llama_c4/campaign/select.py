@@ -1,8 +1,8 @@
-"""The selection job between two stages, which promotes the best recipes (hyperparameter combinations).
+"""The selection job between two stages (sweeps) of a campaign, which promotes the best hyperparameter configurations.
 
-The job starts when all runs of its stage have ended in any state, so it checks whether enough recipes have a loss for
-every seed. It writes selection.json once and never changes it, then derives the next stage's plan from that file. A job
-that dies between the two writes, or is restarted, therefore produces the same plan.
+The job starts when all runs of its stage have ended in any state, so it checks whether enough configurations have a
+loss for every seed. It writes selection.json once and never changes it, then derives the next stage's plan (its list of
+runs) from that file. A job that dies between the two writes, or is restarted, therefore produces the same plan.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
     In a race (a stage that adds seeds in rounds) that is not decided yet, write the plan of the next round instead.
 
     Args:
+        folder: The campaign's folder.
         stage: The selection job's name, `select-NAME`, where NAME is the stage or round to rank.
         slot: The job's index, which is unused because a selection is a single job.
     Raises:
-        TrainingError: Too few recipes are complete. Nothing was decided.
+        TrainingError: Too few configurations have a loss for every seed. Nothing was decided.
         CheckpointError: The campaign folder is corrupt, or another process is selecting from the stage.
     """
     folder = Path(folder)
@@ -50,7 +51,7 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
     assert next_stage is not None
     with FolderLock(stage_folder(folder, source_stage)):
         analysis = analyse_round(definition, folder, source_stage, round_index)
-        if analysis is not None and analysis["next"]:
+        if analysis is not None and analysis["next"]:  # "next": the seeds of the next round; empty if the race is over
             keys = definition.recipe_keys(source_stage)
             runs = select_candidates(folder, source_stage, list_survivors(analysis), keys=keys, seeds=analysis["next"])
             write_plan(folder, later_rounds[0].name, runs)
@@ -71,7 +72,7 @@ def build_selection(definition: CampaignDefinition, folder: Path, stage: str) ->
     """Build the contents of selection.json from a stage's current results.
 
     Raises:
-        TrainingError: Too few recipes are complete.
+        TrainingError: Too few configurations have a loss for every seed.
         CheckpointError: The stage has no plan.
     """
     rule = definition.stages[stage].promote

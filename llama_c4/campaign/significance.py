@@ -1,4 +1,8 @@
-"""Test whether the loss differences between a campaign's recipes (hyperparameter combinations) are significant."""
+"""Test whether the loss differences between the configurations of a campaign stage (a sweep) are significant.
+
+A configuration (`recipe` in the code) is one combination of the swept values. The best configurations of a stage are
+promoted to the next stage. Fields named `noise` hold the seed variance.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +26,9 @@ class StageSignificance:
     """The significance tests of one stage.
 
     Attributes:
-        names: Serialized recipe → its label in the ranking.
-        decision: A sentence that compares the worst promoted recipe with the best rejected one; empty if either is
-            missing.
+        names: Serialized configuration → its label in the ranking.
+        decision: A sentence that compares the worst promoted configuration with the best rejected one; empty if either
+            is missing.
     """
 
     ranking: Ranking
@@ -33,7 +37,7 @@ class StageSignificance:
 
     @property
     def sentences(self) -> list[str]:
-        """All findings as sentences."""
+        """The text summary: the ranking, the statistical methods, any warnings, and `decision`."""
         ranking = self.ranking
         methods = [describe_methods(ranking.contrasts.values())] if ranking.contrasts else []
         warnings = [f"Warning: {warning}." for warning in check_losses(ranking.losses, ranking.noise)]
@@ -41,24 +45,29 @@ class StageSignificance:
 
     @property
     def remarks(self) -> list[str]:
-        """Notes for the ranking table: the stage that supplied the seed variance, if another did, and `decision`."""
-        noise, source_stage = self.ranking.noise, self.ranking.noise_source
+        """Notes for the ranking table: the source of the seed variance, if it is borrowed, and `decision`."""
+        seed_variance, source_stage = self.ranking.noise, self.ranking.noise_source
         return [
-            *([format_seed_variance(noise, source_stage)] if noise and source_stage else []),
+            *([format_seed_variance(seed_variance, source_stage)] if seed_variance and source_stage else []),
             *filter(None, [self.decision]),
         ]
 
     def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
-        """Return a recipe's entry in the ranking, or None if the recipe is incomplete."""
+        """Return a configuration's entry in the ranking, or None if one of its seeds has no loss."""
         name = self.names.get(serialize_recipe(recipe))
         return next((entry for entry in self.ranking.entries if entry.recipe == name), None)
 
     def to_dict(self) -> dict[str, Any]:
-        """Convert the findings to JSON values: ranking rows, seed variance, its source stage and summary sentences."""
-        noise = None if self.ranking.noise is None else to_strict(asdict(self.ranking.noise))
+        """Convert the findings to JSON values.
+
+        Returns:
+            `places` (the ranking's rows), `noise` (the seed variance), `lender` (the stage that the variance is
+            borrowed from, if any) and `said` (the text summary).
+        """
+        seed_variance = None if self.ranking.noise is None else to_strict(asdict(self.ranking.noise))
         return {
             "places": self.ranking.rows(),
-            "noise": noise,
+            "noise": seed_variance,
             "lender": self.ranking.noise_source,
             "said": self.sentences,
         }
@@ -69,18 +78,21 @@ def assess_significance(
 ) -> dict[str, StageSignificance]:
     """Test the ranking and the promotions of every stage.
 
-    If a stage cannot estimate its seed variance, it borrows the estimate that has the most degrees of freedom.
+    If a stage cannot estimate its seed variance, it borrows the estimate of the stage with the most degrees of freedom.
 
     Args:
-        stages: Stage name → its ranking and its promoted recipes.
+        stages: Stage name → its ranking and its promoted configurations.
     """
     recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
     losses = {
         name: {label: entry.losses for label, entry in recipes.items()} for name, recipes in recipes_by_stage.items()
     }
     variances = {
-        name: noise for name, stage_losses in losses.items() if (noise := estimate_moderated_noise(stage_losses))
+        name: seed_variance
+        for name, stage_losses in losses.items()
+        if (seed_variance := estimate_moderated_noise(stage_losses))
     }
+    # `spread_freedom` is the degrees of freedom of the variance estimate.
     source_stage = max(variances, key=lambda name: variances[name].spread_freedom, default="")
     results = {}
     for name, (_, promoted) in stages.items():
@@ -93,7 +105,7 @@ def assess_significance(
 
 
 def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
-    """Label the complete recipes by the settings that distinguish them."""
+    """Label the configurations that have a loss for every seed by the settings that distinguish them."""
     complete = [entry for entry in entries if entry.rank is not None]
     recipes = [entry.recipe for entry in complete]
     names = disambiguate(
@@ -103,12 +115,12 @@ def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
 
 
 def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
-    """Check whether a recipe has all values of a partial recipe."""
+    """Check whether a configuration agrees with `partial_recipe` on every key of `partial_recipe`."""
     return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
 def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
-    """Compare the worst promoted recipe with the best rejected recipe in a sentence; return "" if either is missing."""
+    """Compare the worst promoted and the best rejected configuration in a sentence; return "" if either is missing."""
     promoted_labels = [
         next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)
         for partial_recipe in promoted

@@ -1,7 +1,8 @@
 """The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file.
 
-Within a campaign, a recipe is given by the values of the swept settings. A race is a stage that eliminates recipes as
-it adds seeds.
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
+(`recipe` in the code) is one combination of the swept values. A race is a stage that eliminates configurations as it
+adds seeds.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def format_status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageRe
         rows.append(
             (
                 status.stage,
-                str(status.slot),
+                str(status.slot),  # the job's index in its stage
                 status.state,
                 str(status.starts),
                 status.job or "",
@@ -49,7 +50,7 @@ def format_status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageRe
 
 
 def _format_race(stage: StageResult) -> str:
-    """Format a race's verdict on each recipe, or return "" if the stage is not a race."""
+    """Format a race's verdict on each configuration, or return "" if the stage is not a race."""
     verdicts = {
         format_recipe(entry.recipe): stage.get_verdict(entry.recipe) for entry in stage.ranking if stage.analyses
     }
@@ -58,13 +59,14 @@ def _format_race(stage: StageResult) -> str:
 
 
 def _format_run_columns(status: SlotStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:
-    """Return the progress, loss, label and reason of a job's run. A selection job has only a reason."""
+    """Return the progress, loss, label and status reason of a job's run. A job without a run has only a reason."""
     runs = next((stage.rounds[status.stage] for stage in stages if status.stage in stage.rounds), ())
     first_line = status.reason.splitlines()[0] if status.reason else ""
     if status.slot >= len(runs):
         return "", "", "", formatting.escape_control_characters(first_line)
     run, summary = runs[status.slot]
     run_outcome = build_outcome(run, summary)
+    # `targets` counts tokens.
     progress = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)
     has_failed = status.state in ("failed", "diverged", "cancelled")
     reason = (run_outcome.reason or first_line) if has_failed else first_line
@@ -87,7 +89,7 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
     for entry in stage.ranking:
         rank = "–" if entry.rank is None else str(entry.rank)
         promoted = "promoted" if is_promoted(entry.recipe, stage) else ""
-        remarks = "; ".join(
+        remarks = "; ".join(  # `entry.tie` is a note on how equal losses were ordered
             filter(None, [stage.get_verdict(entry.recipe) or promoted, entry.tie, *stage.list_reasons(entry)])
         )
         rows.append(
@@ -119,6 +121,6 @@ def is_promoted(recipe: Mapping[str, Any], stage: StageResult) -> bool:
 
 
 def find_best_subset_loss(stage: StageResult, recipe: Mapping[str, Any]) -> float | None:
-    """Return the lowest validation-subset loss among a recipe's runs. It is never used for ranking."""
+    """Return a configuration's lowest periodic loss on the validation subset. It is never used for ranking."""
     losses = [s.best_subset_loss for run, s in stage.runs if run.recipe == recipe and s is not None]
     return min((loss for loss in losses if loss is not None), default=None)

@@ -1,7 +1,10 @@
 """Error messages for a campaign file: pydantic's type and bound errors, and the rules that involve several keys.
 
-Each message starts with its dotted key. `schema.py` defines the terms recipe and race, and `candidates.py` checks that
-the campaign's runs are valid configurations.
+Each message starts with its dotted key. `candidates.py` checks the settings of the individual runs.
+
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations (`recipe` in the code and
+messages) to the next. A race is a stage that adds seeds in rounds and eliminates configurations after each round.
+`schema.Promotion` describes the keys under `promote`, such as `top`, `carry` and `tie`.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from llama_c4.run.hydra.settings import is_job_setting
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
 _FIELDS_BY_KEY = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
-"""Key, without the prefix `stages.NAME.` → its schema. Keys that exist at both levels have the same type."""
+"""Key, without the prefix `stages.NAME.` → its schema. Keys that both a campaign and a stage have share their type."""
 _MISSING_HINTS = {
     "name": "Set name: NAME.",
     "stages": "List the stages by name under stages:.",
@@ -110,7 +113,7 @@ def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
         yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
     yield from _check_race(campaign, name, rule)
     for tie_breaker in rule.ties:
-        if to_schema_key(tie_breaker) not in leaves():
+        if to_schema_key(tie_breaker) not in leaves():  # `leaves()` holds the keys of all run settings
             yield f"{key}.ties: unknown setting {tie_breaker}. Did you mean {suggest_keys(tie_breaker) or 'optim.lr'}?"
 
 

@@ -4,7 +4,7 @@ Training blocks only for the copy and for a previous write that is still running
 checkpoint never lags by more than the save interval, and a slow disk shows up as a stall instead of a growing backlog.
 
 The copy is complete when `start` returns. On a GPU it could overlap with the micro-steps until the next weight update,
-but that would save only milliseconds every ten minutes.
+but that would save only milliseconds per checkpoint.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class AsyncWriter:
 
         Args:
             state_dicts: Component name → state dict. The tensors may be modified as soon as this returns.
+            write: Writes the copy to disk. It is called in the background thread.
         Returns:
             False, without starting a write, if the copy would take more than half of the free memory.
         """

@@ -12,7 +12,7 @@ from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 
 RNG_KEY = "rng"
 OBSERVER_PREFIX = "observer."
-"""Name prefix of the components that are optional in a checkpoint."""
+"""Name prefix of the observers: components that only take measurements, and are optional in a checkpoint."""
 
 
 class Stateful(Protocol):
@@ -56,7 +56,7 @@ class Components:
         """
         expected, saved = (
             {*self._components, RNG_KEY},
-            {name for name in checkpoint.parts if not name.startswith(OBSERVER_PREFIX)},
+            {name for name in checkpoint.parts if not name.startswith(OBSERVER_PREFIX)},  # `parts`: name → state dict
         )
         if expected != saved:
             raise CheckpointError(f"{path}: checkpoint has components {sorted(saved)}, expected {sorted(expected)}")

@@ -2,7 +2,7 @@
 
     checkpoints/epoch-0004/model.safetensors    float32 weights of a single model; for packed workers, their mean
     checkpoints/epoch-0004/config.yaml          the resolved config
-    checkpoints/epoch-0004/state.pt             the training state; its index has the SHA-256 of the other files
+    checkpoints/epoch-0004/state.pt             the training state; it also records the SHA-256 of the other files
     checkpoints/epoch-0004/worker-002/model.safetensors    the weights of one packed worker
 
 Packed workers are the model replicas of simulated decentralized training.
@@ -45,11 +45,16 @@ def write_epoch_checkpoint(
     kind: str = KIND_ORDINARY,
     workers: Mapping[int, Mapping[str, Tensor]] | None = None,
 ) -> None:
-    """Atomically write an epoch checkpoint. See `format.write_checkpoint` for the other arguments.
+    """Atomically write an epoch checkpoint.
 
     Args:
         folder: The folder to create. Its parent must exist.
+        state_dicts: Component name → state dict, for state.pt.
         weights: The state dict of a single model.
+        config: The resolved config as YAML.
+        header: The metadata that identifies the run.
+        progress: The counters `update`, `micro_step` and `sequences`.
+        kind: `ordinary` for a single model, `packed` for packed workers.
         workers: Worker index → state dict, for packed workers.
     Raises:
         FileExistsError: The folder exists. Epoch checkpoints are immutable.
@@ -86,7 +91,7 @@ def verify_epoch_checkpoint(folder: Path) -> Checkpoint:
     """Verify the checksums of all files in an epoch checkpoint.
 
     Returns:
-        The checkpoint's index, without state dicts.
+        The checkpoint's metadata, without state dicts.
     Raises:
         CorruptCheckpointError: A file is missing, truncated or modified.
         CheckpointError: The format version is not supported.

@@ -1,8 +1,8 @@
 """The checkpoint file format: a `torch.save` payload, a JSON index, and a footer with checksums.
 
-Format version 2 stores a single model (kind `ordinary`). Version 3 stores the workers of simulated decentralized
-training (kind `packed`) as flat buffers with one row per worker, together with the layout that maps the buffers to
-parameters. Both versions have the same structure:
+Format version 2 stores a single model (kind `ordinary`). Version 3 stores the model replicas (workers) of simulated
+decentralized training (kind `packed`) as flat buffers with one row per worker, together with the layout that maps the
+buffers to parameters. Both versions have the same structure:
 
     payload     a zip archive written by torch.save: {"index": {…}, "parts": {component name: state dict}}
     index       UTF-8 JSON with kind, header and progress; a copy of the payload's index that is readable without torch
@@ -60,11 +60,11 @@ class Checkpoint:
     """The contents of a checkpoint file.
 
     Attributes:
-        kind: `ordinary` for a single model, `packed` for packed workers.
+        kind: `ordinary` for a single model, `packed` for the workers of simulated decentralized training.
         header: Identifies the run; see `header.CheckpointHeader`.
-        progress: The position in the training plan: update, micro_step and sequences.
+        progress: The training progress: the counters `update`, `micro_step` and `sequences`.
         files: File name → SHA-256 (hex) of the companion files in the same folder.
-        parts: Component name → state dict, with tensors on the CPU. Empty if only the index was read.
+        parts: The state dicts by component name, with tensors on the CPU. Empty if only the index was read.
     """
 
     kind: str
@@ -98,6 +98,9 @@ def write_checkpoint(
         path: The file to write. Its folder must exist.
         state_dicts: Component name → nested dicts and lists of tensors, numbers, strings and None. Tensors are moved to
             the CPU, and views are copied so that their whole base storage is not saved.
+        header: The metadata that identifies the run.
+        progress: The counters `update`, `micro_step` and `sequences`.
+        kind: `ordinary` for a single model, `packed` for the workers of simulated decentralized training.
         files: File name → SHA-256 of the companion files in the same folder.
     Returns:
         The number of bytes written.

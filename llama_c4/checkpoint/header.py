@@ -1,7 +1,7 @@
 """The checkpoint header, and the checks that a run may resume from a checkpoint. Does not import torch.
 
-Recipe settings affect the result of training and must match on resume. Machine settings (hardware and speed) may
-change. The budget is the total number of tokens to train on.
+A run's recipe consists of the settings that affect the result of training; they must match on resume. Machine settings
+(hardware and speed) may change. The budget is the total number of tokens to train on.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ class CheckpointHeader:
         recipe: Dotted key → value of every recipe setting.
         machine: Dotted key → value of every machine setting.
         config: The resolved config as self-contained YAML.
-        cache_identity: The identity of the token cache.
-        loader: The loader and the settings that determine its data order, such as "v2, groups of 2 shards".
+        cache_identity: The hash that identifies the token cache (the tokenized dataset).
+        loader: The data loader's version and the settings that determine its data order, such as "v2, groups of 2
+            shards".
         precision: The resolved precision: float32, bfloat16 or float64 (never `auto`).
-        total_targets: The number of prediction targets in the whole training plan.
+        total_targets: The number of tokens that the whole run trains on.
         code_version: The llama_c4 version, with the commit if known.
     """
 
@@ -51,7 +52,7 @@ class CheckpointHeader:
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any], *, file: str) -> CheckpointHeader:
-        """Parse the header from a checkpoint's index.
+        """Parse the header from a checkpoint's JSON metadata. `file` is the checkpoint's path, for error messages.
 
         Raises:
             CheckpointError: A field is missing or unknown.
@@ -67,10 +68,10 @@ class Position:
     """A checkpoint's position in the run. Checkpoints are ordered only by position.
 
     Attributes:
-        update: Completed updates.
+        update: Completed optimizer steps.
         sequences: Consumed sequences, including those of the unfinished update.
-        micro_step: Completed micro-steps of the unfinished update. Unlike `sequences`, this depends on the micro-batch
-            size.
+        micro_step: Completed gradient accumulation steps of the unfinished update. Unlike `sequences`, this depends on
+            the micro-batch size.
     """
 
     update: int
@@ -79,7 +80,7 @@ class Position:
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any], *, file: str) -> Position:
-        """Parse the position from a checkpoint's index.
+        """Parse the position from a checkpoint's JSON metadata. `file` is the checkpoint's path, for error messages.
 
         Raises:
             CheckpointError: A counter is missing, negative or not an integer.
@@ -111,6 +112,8 @@ def check_header(
     """Check that a run may resume from a checkpoint.
 
     Args:
+        saved: The checkpoint's header.
+        expected: The header that the resuming run would write.
         file: The checkpoint's path, for error messages.
         cache_ancestors: Identities of the smaller token caches that the run's cache was extended from. Their tokens are
             a prefix of its tokens, so checkpoints trained on them are accepted.

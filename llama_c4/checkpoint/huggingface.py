@@ -57,6 +57,9 @@ def export_hugging_face(
 
     Args:
         state_dict: The weights of a single model, with llama_c4's parameter names.
+        tokenizer_json: The contents of tokenizer.json; None exports no tokenizer.
+        eos_token: The text of the EOS token. Required with `tokenizer_json`.
+        eos_id: The id of the EOS token. Required with `tokenizer_json`.
         run_config: The run's config as YAML, which lets llama_c4 load the export too.
     Raises:
         CheckpointError: The folder exists, the weights do not match the config, or transformers' Llama cannot represent

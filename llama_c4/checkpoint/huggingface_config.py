@@ -56,8 +56,9 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     """
     defaults = {
         key.removeprefix("model."): default
-        for key, default in get_legacy_defaults().items()
+        for key, default in get_legacy_defaults().items()  # values from before each option existed, i.e. a plain Llama
         if key.startswith("model.")
     }
+    # `document_end` enables document masking.
     values = {name: getattr(config, name) for name in defaults if name != "document_end"}
     return [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]

@@ -28,10 +28,10 @@ GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER = Path("gradients"), Path(
 STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 """Folders with one file per measured update, named `update_00000123.*`."""
 PROBE_SET_PATTERN = "probe_set_*.safetensors"
-"""Glob pattern of the probe sets (the sequences on which dynamics are measured), stored next to `SCALARS_FILE`."""
+"""Glob pattern of the probe sets, next to `SCALARS_FILE`: fixed samples of sequences for measuring dynamics."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
-"""Name of a per-step file or folder in a published run; see `published/layout.py`."""
-PUBLISHED_ANALYSES = "posthoc_curvature"
+"""Name of a per-step file or folder in a run exported as a dataset; see `published/layout.py`."""
+PUBLISHED_ANALYSES = "posthoc_curvature"  # folder of the curvature analyses in an exported run
 CHECKSUMS_FILE = "SHA256SUMS"
 """The checksum list at the root of a dataset export."""
 
@@ -92,13 +92,13 @@ def get_final_path(update: int) -> Path:
 
 
 def list_steps(folder: Path) -> list[tuple[Path, int]]:
-    """List the `step_N` entries of a published run's subfolder as (path, N) pairs, sorted by name."""
+    """List the `step_N` entries of an exported run's subfolder as (path, N) pairs, sorted by name."""
     matches = [(path, STEP_NAME.fullmatch(path.name)) for path in sorted(folder.glob("step_*"))]
     return [(path, int(match[1])) for path, match in matches if match]
 
 
 def get_recovery_path(run_dir: Path, position: Position) -> Path:
-    """Return the path of the recovery checkpoint at a position."""
+    """Return the path of the recovery checkpoint (a periodic checkpoint for resuming) at a position in training."""
     return run_dir / RECOVERY_FOLDER / f"update-{position.update:08d}-sequence-{position.sequences:012d}.pt"
 
 
@@ -109,7 +109,7 @@ def list_recovery_checkpoints(run_dir: Path) -> list[Path]:
 
 
 def list_checkpoints(run_dir: Path) -> list[Path]:
-    """List all checkpoint files that a run can resume from, excluding files renamed by `move_aside`."""
+    """List all checkpoint files that a run can resume from, excluding files that were renamed as corrupt or old."""
     finals = [path for path in sorted(run_dir.glob("*.pt")) if _FINAL_NAME.fullmatch(path.name) and path.exists()]
     folders = [path for path in sorted((run_dir / CHECKPOINTS_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
     epoch_files = [folder / STATE_FILE for folder in folders]

@@ -3,9 +3,9 @@
     θ_k = θ_s + Σ_(s < t <= k) u_t,    or, from a later checkpoint,    θ_k = θ_s - Σ_(k < t <= s) u_t
 
 Here u_t = θ_t - θ_(t-1) is stored in `updates/update_0000000t.safetensors` (`dynamics.updates=1` stores every update).
-Sums are accumulated in float64. Parameters without stored updates keep the checkpoint's values. Stored updates are
-rounded to their dtype, so the other parameters are not exact. With unit roundoff ε (2^-8 for bfloat16, 2^-24 for
-float32), the distance from the true weights is at most
+Sums are accumulated in float64. Parameters without stored updates keep the checkpoint's values. The reconstructed
+parameters are not exact, because stored updates are rounded to their dtype. With unit roundoff ε (2^-8 for bfloat16,
+2^-24 for float32), the distance from the true weights is at most
 
     Σ (ε_stored + ε_weights) |u_t|  +  ε_weights |θ_k|.
 """
@@ -84,7 +84,7 @@ def rebuild_weights(run_dir: Path, update: int) -> RebuiltWeights:
 
 
 def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the parameter update that follows a checkpoint.
+    """Return the change in the parameters at the optimizer step that follows a checkpoint.
 
     If that update is not stored, compute it as the difference between the next weights and the checkpoint's weights.
 
@@ -104,9 +104,10 @@ def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) 
 
 
 def remove_padding(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
-    """Convert a published tensor to `shape` by removing its padding. Return None if the tensor does not match.
+    """Convert a stored tensor to `shape` by removing its padding. Return None if the tensor does not match.
 
-    Published speedrun weights stack matrices along the leading dimensions and pad each stack with all-zero matrices.
+    In imported modded-nanogpt weights, matrices are stacked along the leading dimensions, and each stack is padded
+    with all-zero matrices.
     """
     if tensor.shape == shape:
         return tensor
@@ -136,25 +137,25 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
             weights=base.weights, update=update, base=base, num_applied=0, error=0.0, relative_error=0.0
         )
     sign = 1.0 if update > base.position.update else -1.0
-    sums = {name: tensor.double() for name, tensor in base.weights.items()}
-    error, untracked = 0.0, set[str]()
+    weights_float64 = {name: tensor.double() for name, tensor in base.weights.items()}
+    max_error, untracked = 0.0, set[str]()
     for update_number in updates_between:
-        delta = _read_update(_get_update_path(run_dir, update_number), sums)
-        untracked |= sums.keys() - delta.keys()
+        delta = _read_update(_get_update_path(run_dir, update_number), weights_float64)
+        untracked |= weights_float64.keys() - delta.keys()
         for name, tensor in delta.items():
-            sums[name].add_(tensor.double(), alpha=sign)
+            weights_float64[name].add_(tensor.double(), alpha=sign)
         dtype = next(iter(delta.values())).dtype
-        error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(delta)
-    weights = {name: tensor.to(base.weights[name].dtype) for name, tensor in sums.items()}
+        max_error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(delta)
+    weights = {name: tensor.to(base.weights[name].dtype) for name, tensor in weights_float64.items()}
     norm = _compute_norm(weights)
-    error += _get_unit_roundoff(_get_coarsest_dtype(base)) * norm
+    max_error += _get_unit_roundoff(_get_coarsest_dtype(base)) * norm
     return RebuiltWeights(
         weights=weights,
         update=update,
         base=base,
         num_applied=len(updates_between),
-        error=error,
-        relative_error=error / norm,
+        error=max_error,
+        relative_error=max_error / norm,
         untracked=tuple(sorted(untracked)),
     )
 
@@ -178,7 +179,7 @@ def _read_update(path: Path, reference: Mapping[str, Tensor]) -> dict[str, Tenso
 
 
 def _get_coarsest_dtype(base: StoredWeights) -> torch.dtype:
-    """Return the least precise dtype of the weights: published checkpoints mix bfloat16 and float32."""
+    """Return the least precise dtype of the weights: imported checkpoints mix bfloat16 and float32."""
     return max((tensor.dtype for tensor in base.weights.values()), key=_get_unit_roundoff)
 
 

@@ -20,8 +20,8 @@ class LoadedCheckpoint:
     """The checkpoint that a run resumed from.
 
     Attributes:
-        machine_changes: The machine settings that differ from the checkpoint's, as "key: saved → current".
-        is_extended: True if the budget has grown.
+        machine_changes: The hardware and speed settings that differ from the checkpoint's, as "key: saved → current".
+        is_extended: True if the run resumes with a larger token budget.
     """
 
     path: Path
@@ -52,10 +52,12 @@ class CheckpointLoader:
         """Set up the loader without reading any file.
 
         Args:
+            header: The header that this run writes, which a checkpoint's header must match.
+            components: The components whose state is restored.
             log: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
-            kind: The expected checkpoint kind, `ordinary` or `packed`.
-            cache_ancestors: Identities of the caches that this run's cache was extended from.
-            extend: Allow resuming with a larger budget.
+            kind: The expected checkpoint kind: `ordinary` (one model) or `packed` (simulated decentralized training).
+            cache_ancestors: Hashes of the smaller token caches that this run's token cache was extended from.
+            extend: Allow resuming with a larger token budget.
             extension_rule: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.
         """
         if extend and extension_rule is None:
@@ -101,11 +103,11 @@ class CheckpointLoader:
         )
 
     def remove_later_checkpoints(self) -> None:
-        """Remove the recovery checkpoints that are later than the loaded checkpoint.
+        """Remove the recovery checkpoints (the periodic, rotated ones) that are later than the loaded checkpoint.
 
-        Such checkpoints exist if a pack resumes from before this run's latest checkpoint. If they stayed, they would
-        count toward the two recovery checkpoints that are kept, and the run would load them when resumed outside the
-        pack.
+        Such checkpoints exist if this run trains in a pack with other runs, and the pack resumes from a position before
+        this run's latest checkpoint. If they stayed, they would count toward the two recovery checkpoints that are
+        kept, and the run would load them when resumed outside the pack.
 
         Call this before truncating the metric records, because a checkpoint cannot be resumed without its records.
         """
@@ -116,7 +118,7 @@ class CheckpointLoader:
                 path.unlink()
 
     def _iter_latest_first(self) -> Iterator[tuple[Path, Checkpoint]]:
-        """Yield the checkpoints with a readable index, latest first, and skip the others."""
+        """Yield the checkpoints whose metadata is readable, latest first, and skip the others."""
         candidates: list[tuple[Position, Path, Checkpoint]] = []
         for path in list_checkpoints(self._dir):
             if path in self._corrupt:
@@ -181,7 +183,7 @@ class CheckpointLoader:
 
 
 def index_checkpoints(run_dir: Path) -> dict[Position, Path]:
-    """Map the position of each checkpoint in a run folder to its file, skipping files with a corrupt index."""
+    """Map the position of each checkpoint in a run folder to its file, skipping files with corrupt metadata."""
     paths = {}
     for path in list_checkpoints(run_dir):
         with suppress(CorruptCheckpointError):

@@ -11,7 +11,8 @@
     best.json          the best periodic validation result
     final.pt, checkpoints/, rescue/    checkpoints (store.py)
 
-An attempt is one start or resumption of the run. Its recipe is the set of settings that affect the result.
+An attempt is one start or resumption of the run. A run's recipe is the set of settings that affect its result, and its
+budget is the number of tokens to train on. Machine settings affect only hardware and speed.
 
 Every file is written atomically or line by line, so the same command can resume a run that was killed at any point.
 Does not import torch.
@@ -175,7 +176,9 @@ class RunFolder:
         If an earlier attempt left a result.json, the file is kept as result.json.old-N.
 
         Args:
+            config_yaml: The resolved config.
             code_version: The llama_c4 version, with the commit if known.
+            total_targets: The number of tokens that the whole run trains on.
             resumed_from: The loaded checkpoint, or None when training from scratch.
             update: The number of updates completed before this attempt.
             sequences: The number of sequences consumed before this attempt.
@@ -211,8 +214,9 @@ class RunFolder:
 
         Args:
             update: Completed updates.
-            targets: Consumed prediction targets.
-            total_targets: Prediction targets in the training plan, or None if not yet known.
+            targets: Tokens trained on so far.
+            total_targets: Tokens that the whole run trains on, or None if not yet known.
+            message: The reason for the state, such as an error message.
         """
         last_state, written_at = self._last_status
         has_state_changed = state != last_state

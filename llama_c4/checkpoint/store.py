@@ -4,8 +4,9 @@
     checkpoints/epoch-0004/         an epoch checkpoint (epoch_checkpoint.py), if the policy is `interval` or `explicit`
     rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run, under every policy
 
-Checkpoints are written atomically and never modified. Periodic recovery checkpoints are written asynchronously. All
-other checkpoints, including the recovery checkpoint of a stopping run, are written synchronously.
+Recovery checkpoints are saved on a timer and when the run is stopped, so that it can resume. Checkpoints are written
+atomically and never modified. Periodic recovery checkpoints are written asynchronously. All other checkpoints,
+including the recovery checkpoint of a stopping run, are written synchronously.
 """
 
 from __future__ import annotations
@@ -63,12 +64,17 @@ class CheckpointStore:
         """Set up the store and start the recovery timer.
 
         Args:
+            header: The metadata that identifies the run in each checkpoint.
+            components: The components whose state is saved.
             weights: Returns the state dict of a single model, for epoch checkpoints.
-            kind: The checkpoint kind, `ordinary` or `packed`.
+            log: Reports warnings and renamed files.
+            kind: `ordinary` for a single model, `packed` for simulated decentralized training.
             worker_weights: Returns each worker's state dict in simulated decentralized training, for epoch checkpoints.
-            saving: The context in which training blocks on a save, so that this time is not counted as training.
+            saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
+                counted as training time.
             broadcast: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which must take part in
                 gathering the state.
+            clock: Returns the time in seconds, for the recovery timer.
         Raises:
             ConfigError: A requested checkpoint epoch does not exist.
         """
@@ -90,7 +96,7 @@ class CheckpointStore:
             self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
 
     def save_recovery_if_due(self, progress: Progress) -> None:
-        """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between any micro-steps."""
+        """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between micro-batches."""
         self.raise_if_failed()
         if self._broadcast(self.is_recovery_due):
             self.save_recovery_async(progress)
@@ -155,7 +161,7 @@ class CheckpointStore:
     def save_final(self, progress: Progress) -> None:
         """Write final.pt after the last update, unless the policy is `none`.
 
-        If the run was extended, its previous final.pt is kept as `final-update-NNNNNNNN.pt`.
+        If the run was extended to more tokens, its previous final.pt is kept as `final-update-NNNNNNNN.pt`.
         """
         path, position = self._dir / FINAL_FILE, _to_position(progress)
         with self._blocking_save_logging_errors():
@@ -224,6 +230,7 @@ class CheckpointStore:
         if saved == position:
             return False
         renamed = path.with_name(f"{path.stem}-update-{saved.update:08d}{path.suffix}")
+        # "shorter": the checkpoint is from before the run was extended.
         moved = move_aside(path, label="shorter") if renamed.exists() or path.is_dir() else path.rename(renamed)
         self._log(f"keeping {path.name} from {saved} as {moved.name}")
         return True

@@ -1,5 +1,6 @@
 """Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file.
 
+An epoch checkpoint is a folder, `checkpoints/epoch-NNNN`; a checkpoint file is a single `.pt` file such as final.pt.
 Packed workers are the model replicas of simulated decentralized training.
 """
 
@@ -122,9 +123,10 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
 
 def _extract_weights(path: Path, checkpoint: Checkpoint) -> StoredWeights:
     try:
-        engine = checkpoint.parts["engine"]
+        engine = checkpoint.parts["engine"]  # `parts` holds the state dicts; "engine" has the model and the optimizer
         if checkpoint.kind == KIND_ORDINARY:
             return _build_stored_weights(path, checkpoint, engine["model"], {})
+        # The parameters are one flat tensor, [workers, elements], which the layout maps to names.
         layout, storage = ArenaLayout.from_json(engine["layout"]), engine["parameters"]
         active_workers = [i for i in range(len(storage)) if i not in engine["diverged"]]
     except (KeyError, TypeError):
@@ -152,20 +154,22 @@ def _build_stored_weights(
 def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] | None:
     """Load the optimizer state that belongs to the weights, in the format of `optim.named_state`.
 
+    Args:
+        worker: The index of a packed worker; None selects the single model, or the mean of the workers.
     Returns:
         None for the mean of packed workers, which has no optimizer state.
     """
     path = stored.path / STATE_FILE if stored.path.is_dir() else stored.path
     checkpoint = read_checkpoint(path)
-    saved: dict[str, Any] = checkpoint.parts["engine"]["optimizer"]
+    optimizer_state: dict[str, Any] = checkpoint.parts["engine"]["optimizer"]
     if checkpoint.kind == KIND_ORDINARY:
-        return saved
+        return optimizer_state
     if worker is None:
         return None
     layout = ArenaLayout.from_json(checkpoint.parts["engine"]["layout"])
-    moments = {moment: layout.worker_views(storage, worker) for moment, storage in saved["storages"].items()}
-    step = saved["counts"][worker]
+    moments = {moment: layout.worker_views(storage, worker) for moment, storage in optimizer_state["storages"].items()}
+    step = optimizer_state["counts"][worker]
     parameters = {
         name: {"step": step, **{m: tensors[name] for m, tensors in moments.items()}} for name in layout.slices
     }
-    return {"name": saved["name"], "rule": saved["rule"], "parameters": parameters if step else {}}
+    return {"name": optimizer_state["name"], "rule": optimizer_state["rule"], "parameters": parameters if step else {}}

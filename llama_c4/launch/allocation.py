@@ -37,7 +37,7 @@ def find_temporary_cache_variables(environ: Mapping[str, str]) -> tuple[str, ...
 
 
 def build_job_environment(resources: LaunchConfig, architecture: str | None = None) -> dict[str, str]:
-    """Return the variables that `resources.environment` sets for an architecture (default: this machine's)."""
+    """Return the variables that `resources.environment` sets for a CPU architecture (default: this machine's)."""
     by_architecture = resources.environment or {}
     machine = platform.machine() if architecture is None else architecture
     return {

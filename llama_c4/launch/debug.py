@@ -1,6 +1,7 @@
 """The `debug` launcher: run all jobs sequentially in this process, in stage order.
 
-Use it for toy runs, or to step through a job with a debugger.
+A stage is a job array, and a slot is a job's index in it. Use this launcher for toy runs, or to step through a job with
+a debugger.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class DebugCluster:
                 if status.state != "pending":
                     continue
                 all_statuses = self.read_statuses(folder, stages)
-                blocker = find_blocker(stage, all_statuses)
+                blocker = find_blocker(stage, all_statuses)  # why a failed dependency blocks the stage, if one does
                 if blocker:
                     end_pending_job(folder, status, "cancelled", blocker)
                 elif is_ready(stage, all_statuses):

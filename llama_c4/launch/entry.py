@@ -1,8 +1,8 @@
 """Entry points of a job's process: run one job and exit with a code that reflects its outcome.
 
-A job is identified by its folder, its stage and its slot (its index in the stage). SLURM starts `slurm_job`; the local
-launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of training: 0 for success, 1 or 2 for
-failure, and 75 or 130 if the job was stopped and can resume.
+A job is identified by its folder, its stage (job array) and its slot (its index in the stage). SLURM starts
+`slurm_job`; the local launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of training: 0 for
+success, 1 or 2 for failure, and 75 (a signal or deadline) or 130 (Ctrl-C) if the job was stopped and can resume.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ logger = get_logger(__name__)
 
 
 def train_slot(folder: Path, stage: str, slot: int) -> None:
-    """Train or resume the run at index `slot` of the stage's plan. A finished run is skipped.
+    """Train or resume the run at index `slot` of the stage's plan.json. A finished run is skipped.
 
     Raises:
         SystemExit: A signal or a deadline stopped the run (code 75 or 130).
@@ -60,7 +60,8 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
 def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     """Run one job under SLURM, and requeue it if a signal stops it.
 
-    The function to run is read from the manifest. `call` only identifies the job in submitit's files.
+    The function to run is read from the folder's submission log (the manifest). `call` names the same function as
+    `module:function`, but only so that it appears in submitit's files.
 
     Raises:
         SystemExit: The job did not succeed.
@@ -81,6 +82,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     _log_attempt(attempt)
     limit_threads(read_allocated_cores(environ), os.environ)
     restarts, max_restarts = read_restart_count(environ), attempt.submission.resources.restarts or 0
+    # `perform` runs the job's function.
     result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
     attempt.write_result(result)
     if result.state == "stopped":

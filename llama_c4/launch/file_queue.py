@@ -1,6 +1,7 @@
 """A file-based job queue, shared by the launchers without a scheduler (`local` and `debug`).
 
-The manifest lists the submitted jobs by stage and slot (index in the stage), and each job writes a status record.
+The manifest (manifest.jsonl) lists the submitted jobs by stage (job array) and slot (index in the stage), and each job
+writes a status record.
 """
 
 from __future__ import annotations
@@ -25,7 +26,12 @@ IsAlive = Callable[[SlotPaths], bool]
 
 
 def enqueue(folder: Path, stages: Sequence[Stage], *, cluster: str, is_alive: IsAlive) -> None:
-    """Add the new, failed, stopped and cancelled jobs to the manifest."""
+    """Add the new, failed, stopped and cancelled jobs to the manifest.
+
+    Args:
+        cluster: The launcher's name.
+        is_alive: Checks whether a job's process is running.
+    """
     code_hash = compute_source_sha256()
     for stage in stages:
         make_folders(folder, stage.name)
@@ -72,6 +78,7 @@ def _read_status(
             "the process exited without recording a result (it was killed, or the machine went down)",
         )
     job = None if record.pid is None else str(record.pid)
+    # `starts` is the number of attempts.
     return SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=record.starts, reason=reason)
 
 

@@ -1,8 +1,8 @@
 """Run one attempt of a job inside its process, for any launcher, and record the outcome.
 
-A launcher passes only the job folder, the stage and the slot (the job's index in the stage). The function to run and
-its settings are read from the folder's manifest. The job writes a status file (`SlotRecord`) when it starts and when it
-ends, so its status can be read without asking the scheduler.
+A launcher passes only the job folder, the stage (job array) and the slot (the job's index in the stage). The function
+to run and its settings are read from the folder's submission log (the manifest). The job writes a status file
+(`SlotRecord`) when it starts and when it ends, so its status can be read without asking the scheduler.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class AttemptResult:
 
 @dataclass(frozen=True)
 class Attempt:
-    """One attempt of a job.
+    """One attempt of a job: its first start, or a restart.
 
     Attributes:
         record: The job's record as written when the attempt began.
@@ -74,7 +74,7 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
     record = SlotRecord(
         state="running",
         submission=submission.name,
-        starts=1 + (0 if previous_record is None else previous_record.starts),
+        starts=1 + (0 if previous_record is None else previous_record.starts),  # number of attempts
         job=job,
         device=device,
         host=socket.gethostname(),

@@ -14,7 +14,7 @@ from llama_c4.launch.stages import Cluster, Stage
 
 
 def show_all(outputs: Path) -> int:
-    """Print one summary line per job folder, with the most recently submitted last."""
+    """Print one summary line per job folder below `outputs`, with the most recently submitted last."""
     manifests = _find_manifests(outputs)
     if not manifests:
         print(f"no job folders in {outputs}")
@@ -33,7 +33,7 @@ def show_jobs(folder: Path) -> int:
     for status in statuses:
         log_path = SlotPaths(folder, status.stage, status.slot).log
         columns = [
-            f"{status.stage} {status.slot}",
+            f"{status.stage} {status.slot}",  # the job array and the job's index in it
             status.job or "-",
             status.state,
             format_count(status.starts, "attempt"),
@@ -54,7 +54,7 @@ def cancel_jobs(folder: Path) -> int:
 
 
 def _find_manifests(directory: Path) -> list[Path]:
-    """List the manifest of each job folder below a directory once, oldest first."""
+    """List the submission log of each job folder below a directory once, oldest first."""
     manifests: dict[Path, Path] = {}
     # `**` does not follow links, such as an outputs/sweeps that points to another disk.
     for pattern in ("**", "*/*"):

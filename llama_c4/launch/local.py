@@ -1,8 +1,10 @@
 """The `local` launcher: run jobs concurrently on this machine, each on separate devices.
 
-Each job is a process in a separate session, so it keeps running if the driver (the process that started it) dies.
-Pending jobs start only while a driver is alive: running the same command again waits for the running jobs and starts
-the pending ones. `python -m llama_c4.launch.local FOLDER` is the driver of a detached sweep.
+A stage is a job array, and a slot is a job's index in it. A device is a group of GPUs or, without GPUs, a share of the
+CPU cores. Each job is a process in a separate session, so it keeps running if the driver (the process that started it)
+dies. Pending jobs start only while a driver is alive: running the same command again waits for the running jobs and
+starts the pending ones. `python -m llama_c4.launch.local FOLDER` is the background driver of a sweep that was submitted
+with `detach`.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ JobKey = tuple[str, int]
 
 
 class LocalCluster:
-    """A `Cluster` of local processes. Pending jobs start only while some process is in `wait`."""
+    """A launcher whose jobs are local processes. Pending jobs start only while some process is in `wait`."""
 
     is_local = True
 
@@ -108,7 +110,7 @@ class LocalCluster:
         them, and take over if that process dies. A job that was stopped by a signal is not restarted until the user
         runs the command again.
         """
-        queue, progress = _Queue(folder, stages), StatusLogger(log_prefix)
+        queue, status_logger = _Queue(folder, stages), StatusLogger(log_prefix)
         lock: FolderLock | None = None
         try:
             while True:
@@ -116,7 +118,7 @@ class LocalCluster:
                 if lock is not None:
                     queue.start_ready_jobs()
                 job_statuses = self.read_statuses(folder, stages)
-                progress.update(job_statuses)
+                status_logger.update(job_statuses)
                 if not queue.is_busy(job_statuses) and not _can_progress(stages, job_statuses):
                     return
                 time.sleep(POLL_SECONDS)
@@ -134,6 +136,7 @@ class _Queue:
         gpus = list_visible_gpus()
         gpus_per_job = max([stage.resources.num_gpus or 1 for stage in stages], default=1)
         self._gpu_groups = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
+        # The setting `slots` limits the number of concurrent jobs.
         job_limits = [stage.resources.slots for stage in stages if stage.resources.slots is not None]
         self._num_devices = max(job_limits) if job_limits else max(1, len(self._gpu_groups))
         if job_gib := max((stage.resources.mem_gb or 0 for stage in stages), default=0):
@@ -150,7 +153,7 @@ class _Queue:
         for stage in self._stages:
             job_statuses = read_statuses(self._folder, self._stages, is_alive=_is_alive)
             stage_statuses = [s for s in job_statuses if s.stage == stage.name]
-            blocker = find_blocker(stage, job_statuses)
+            blocker = find_blocker(stage, job_statuses)  # why a failed dependency blocks the stage, if one does
             for status in stage_statuses:
                 if status.state != "pending" or (stage.name, status.slot) in self._list_live_children():
                     continue

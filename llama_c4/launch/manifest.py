@@ -1,7 +1,9 @@
 """The submission log `manifest.jsonl`, which gets one line before and one line after each submission.
 
-The line before holds a unique job name. If the submitting process dies before it writes the line after, the next
-command queries the scheduler for that name, so no job is submitted twice.
+The first line (`submitting`) holds a unique job name. If the submitting process dies before it writes the second line
+(`submitted`), the next command queries the scheduler for that name, so no job is submitted twice.
+
+A stage is a job array, and a slot is a job's index in it.
 """
 
 from __future__ import annotations
@@ -31,7 +33,11 @@ class Submission:
     Attributes:
         name: The unique job name.
         cluster: The launcher's name.
-        stage: The stage's name. `num_slots`, `call`, `after`, `condition` and `resources` are copied from the `Stage`.
+        stage: The stage's name.
+        num_slots: The number of jobs in the whole stage.
+        call: The function that the jobs run, as `module:function`.
+        after: Names of the stages that this stage depends on.
+        condition: The type of that dependency.
         slots: The submitted job indices; `slots[k]` is task k of the job array.
         code: SHA-256 of llama_c4's source code at submission.
         step: Progress of the submission. An `abandoned` submission never became a job.
@@ -84,7 +90,14 @@ def create_submission(
     source_hash: str,
     slurm_cluster: str | None = None,
 ) -> Submission:
-    """Create a uniquely named submission of some of a stage's jobs."""
+    """Create a uniquely named submission of some of a stage's jobs.
+
+    Args:
+        slots: The indices of the jobs to submit.
+        cluster: The launcher's name.
+        source_hash: SHA-256 of llama_c4's source code.
+        slurm_cluster: The target cluster on a multi-cluster site.
+    """
     prefix = "".join(c if c.isalnum() or c in "._-" else "-" for c in stage.resources.name or folder.resolve().name)
     return Submission(
         name=f"{prefix[:100]}-{stage.name}-{secrets.token_hex(4)}",

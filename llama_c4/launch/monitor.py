@@ -1,4 +1,4 @@
-"""Submit stages and monitor them until they end. Shared by sweeps, analyses and evaluations."""
+"""Submit stages (job arrays) and monitor them until they end. Shared by sweeps, analyses and evaluations."""
 
 from __future__ import annotations
 
@@ -19,8 +19,13 @@ logger = get_logger(__name__)
 def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) -> list[SlotStatus]:
     """Submit stages and wait for them.
 
+    Args:
+        folder: The folder of the jobs' files.
+        on: The launcher's name, for messages.
+        cluster: The launcher.
     Returns:
-        The final status of every job, or an empty list if `detach` is set and some jobs have not ended.
+        The final status of every job, or an empty list if the launcher setting `detach` is true and some jobs have not
+        ended.
     Raises:
         TrainingError: The scheduler rejected a submission.
     """

@@ -19,7 +19,7 @@ JOB_MANIFEST_FILE = "manifest.jsonl"
 
 @dataclass(frozen=True)
 class SlotPaths:
-    """The paths of one job's files. `slot` is the job's index in its stage."""
+    """The paths of one job's files. `stage` names its job array, and `slot` is its index in that array."""
 
     folder: Path
     stage: str
@@ -47,7 +47,7 @@ class SlotRecord:
     """The status that a job last recorded.
 
     Attributes:
-        state: `running` from the start of an attempt to its end.
+        state: `running` during an attempt (a start or restart of the job), then the attempt's outcome.
         submission: Name of the submission that started the job. A later submission supersedes this record.
         starts: Number of attempts, across all submissions.
         job: The scheduler's job id.
@@ -133,7 +133,7 @@ def write_record(paths: SlotPaths, record: SlotRecord) -> None:
 
 
 def count_planned_slots(paths: SlotPaths) -> int | None:
-    """Return the number of jobs in the stage's plan, or None if the plan does not exist yet."""
+    """Return the number of jobs that the stage's plan.json has work for, or None if that file does not exist yet."""
     if not paths.plan.exists():
         return None
     plan: Any = read_json(paths.plan)

@@ -20,7 +20,7 @@ from typing import Literal, Protocol
 from llama_c4.launch.settings.schema import LaunchConfig
 
 TRAIN_CALL = "llama_c4.launch.entry:train_slot"
-"""The `call` of a stage that trains the runs in its plan."""
+"""The function, as `module:function`, with which a job trains its run from the stage's plan.json."""
 
 Condition = Literal["ended", "succeeded"]
 """The dependency type: all jobs of the earlier stages have ended in any state, or all have succeeded."""
@@ -31,7 +31,7 @@ SlotState = Literal[
 """The state of a job.
 
 `stopped`: preempted or interrupted, and waiting for its next attempt. `skipped`: not needed by the stage's plan.
-`unknown`: no record was found, which never counts as a failure.
+`unknown`: neither the job's status file nor the scheduler gives a result, which never counts as a failure.
 """
 
 
@@ -41,7 +41,7 @@ class Stage:
 
     Attributes:
         name: Unique within the folder; letters, digits, `-` and `_`.
-        num_slots: Maximum number of jobs. Jobs beyond the stage's plan end immediately as `skipped`.
+        num_slots: Maximum number of jobs. Jobs for which plan.json has no work end immediately as `skipped`.
         call: `module:function`. Each job calls `function(folder, stage, slot)`, which raises on failure.
         after: Names of the stages that this stage depends on.
         condition: The type of that dependency.

@@ -1,4 +1,4 @@
-"""Store the Hydra settings of a stage's jobs, so that submitted jobs do not need the user's config files.
+"""Store the Hydra settings of a stage (a job array), so that submitted jobs do not need the user's config files.
 
 stages/STAGE/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
 stages/STAGE/hydra.json         each distinct set of Hydra settings once, and the overrides of each job

@@ -1,7 +1,8 @@
 """Distribute independent work units, such as analyses and evaluations of trained models, over the jobs of a launcher.
 
-A unit is a function call with JSON arguments, so the function needs no knowledge of jobs. Stages run in sequence, and
-the output of the last stage's units is printed. In addition to the files in `llama_c4.launch.stages`:
+A unit is a function call with JSON arguments, so the function needs no knowledge of jobs. Units are grouped into stages
+(job arrays), which run in sequence, and the output of the last stage's units is printed. In addition to the files in
+`llama_c4.launch.stages`:
 
     FOLDER/stages/NAME/plan.json         the units of every job
     FOLDER/stages/NAME/results/0007.txt  the output of unit 7; its presence marks the unit as done
@@ -69,6 +70,8 @@ def run_work(
     Args:
         work: Stage → its units. A stage starts when the previous stage has ended, successfully or not.
         num_jobs: Maximum number of jobs in the first stage. Each later stage is a single job.
+        on: The launcher's name.
+        launch: The jobs' resources and launcher settings.
         outputs: The directory in which the job folder is created.
     Returns:
         0, 1 if a unit failed, or 75 if a job was stopped.
@@ -114,7 +117,7 @@ def run_work(
 
 
 def do_units(folder: Path, stage: str, slot: int) -> None:
-    """Run a job's unfinished units. A failed unit does not stop the others.
+    """Run the unfinished units of the job at index `slot` of a stage. A failed unit does not stop the others.
 
     Raises:
         TrainingError: Some units failed. The message lists each with its error.

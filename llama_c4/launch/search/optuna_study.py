@@ -1,4 +1,4 @@
-"""Prepare the settings and the stored study of the stock Optuna sweeper so that the same command resumes a search."""
+"""Prepare the settings and the stored study of Hydra's Optuna sweeper so that the same command resumes a search."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from llama_c4.launch.search.search_space import SearchSpace
 REFERENCE_TRIAL_ATTR = "llama_c4_reference"
 """The study attribute that stores one trial's overrides and its resulting settings.
 
-On resume, that trial is composed again to detect whether the fixed (not searched) settings have changed.
+Its keys are `point` (the sampled overrides), `number` (the trial number) and `recipe` (the settings that affect the
+result). On resume, that trial is composed again to detect whether the fixed (not searched) settings have changed.
 """
 
 
@@ -56,6 +57,9 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Study
 
     Otherwise, each rerun of the command would abandon the interrupted trials and add `n_trials` new trials.
 
+    Args:
+        sweeper: The `hydra.sweeper` node, which is modified in place.
+        example: A valid trial, stored as the study's reference until a trial has completed.
     Raises:
         ConfigError: The storage cannot be opened, or its study has another objective or other fixed settings.
     """

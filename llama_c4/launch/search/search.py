@@ -50,7 +50,7 @@ from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
 logger = get_logger(__name__)
 
 RunBatch = Callable[[Sequence[Job]], tuple[int, list[str]]]
-"""Runs jobs, and returns the exit code and one line per failed job."""
+"""A function that runs jobs, and returns the exit code and one line per failed job."""
 
 
 @dataclass
@@ -77,7 +77,10 @@ def _find_shared_dir(examples: Sequence[Job]) -> Path:
 
 
 class Search:
-    """A validated search, which is also the task function of the launchers in `hydra_plugins.llama_c4_launcher`.
+    """A validated search, which runs its trials on behalf of the sweeper.
+
+    The sweeper gets this object as its task function, and the launchers in `hydra_plugins.llama_c4_launcher` pass each
+    batch of trials to `launch_trials`.
 
     Attributes:
         num_trials: The trial budget; 1 if the sweeper has no `n_trials`.
@@ -87,7 +90,14 @@ class Search:
     def __init__(
         self, config: DictConfig, space: SearchSpace, examples: Sequence[Job], launcher: SelectedLauncher
     ) -> None:
-        """Validate the search without writing anything. Raises ConfigError if the sweeper rejects its settings."""
+        """Validate the search without writing anything.
+
+        Args:
+            config: The full Hydra config.
+            examples: Valid example trials from the search space.
+        Raises:
+            ConfigError: The sweeper rejects its settings.
+        """
         self._config = config = copy.deepcopy(config)
         self._space, self._examples, self._resources = space, examples, launcher.resources
         self._has_fixed_name = len({job.config.run.name for job in examples}) == 1
@@ -152,7 +162,8 @@ class Search:
         Raises:
             ConfigError: A token cache is missing, or the stored study cannot be used.
             TrainingError: More trials failed than the sweeper tolerates, or no trial has a finite loss.
-            SystemExit: The search was stopped (75 or 130), or it submitted a batch and detached (0).
+            SystemExit: The search was stopped (exit code 75 or 130), or it submitted a batch without waiting for it
+                (exit code 0).
         """
         self._run_batch = run_batch
         if not self.folder.exists() and (errors := check_data(self._examples)):
@@ -230,7 +241,7 @@ class Search:
         pending = [job for job in jobs if job.config.run.on_finished == "restart" or read_loss(job.config) is None]
         if not pending:
             return []
-        # A launcher with a queue gets the whole batch, whose hash locates its earlier submission. It skips done jobs.
+        # A launcher with a queue finds earlier submissions by a hash of the whole batch, and skips done jobs itself.
         exit_code, failures = self._run_batch(pending if self._resources is None else jobs)
         if exit_code in STOP_EXIT_CODES:
             raise SystemExit(exit_code)

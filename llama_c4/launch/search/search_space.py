@@ -16,7 +16,8 @@ from llama_c4.config.sweep import Job, expand_sweep, plan_jobs
 from llama_c4.run.estimate import check_job
 
 NUM_ATTEMPTS = 12
-"""The number of random trials that are sampled in order to find a valid trial."""
+"""Maximum number of random draws to find a valid trial; also the number of example values per interval or range."""
+# Matches quotes around plain words in a sweep expression, such as choice('adamw','muon').
 _NEEDLESS_QUOTES = re.compile(r"(?<![^,(])'(?!(?:null|true|false|inf|nan)')([a-z_]\w*)'(?![^,)])", re.IGNORECASE)
 
 

@@ -49,7 +49,7 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
     """Split overrides into those about the launcher, including config folders, and the rest.
 
     Args:
-        on: The value of `--on`, which becomes a `hydra/launcher` override.
+        on: The launcher given with `--on`, which becomes a `hydra/launcher` override.
     Raises:
         ConfigError: Another Hydra setting is overridden, several launchers are given, or a custom config group
             changes a run setting.
@@ -129,6 +129,8 @@ def warn_about_directories(config: DictConfig, explanation: str) -> None:
 def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLauncher:
     """Select the launcher of an analysis or evaluation, given its launcher overrides.
 
+    Args:
+        on: The launcher given with `--on`, if any.
     Raises:
         ConfigError: A setting is invalid, or the launcher file sets something that applies only to training.
     """
@@ -153,7 +155,7 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
     except OmegaConfBaseException as error:
         raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Correct the launcher file.") from error
     if variables and selected.resources is not None:
-        environment = selected.resources.environment
+        environment = selected.resources.environment  # CPU architecture → environment variables
         if environment is None:
             raise ConfigError(f"{_ENV_SET_KEY}: not supported by the {selected.name} launcher. Export the variables.")
         environment[ANY_ARCHITECTURE] = variables | environment.get(ANY_ARCHITECTURE, {})

@@ -1,7 +1,7 @@
 """Select the launcher of a command and collect its settings from the composed config and the command line.
 
-From lowest to highest precedence: the launcher's defaults, the user's `launch/BACKEND.yaml`, `hydra.launcher` in config
-files, a top-level `launch:` section in config files, the command line.
+From lowest to highest precedence: the launcher's defaults, the user's `launch/LAUNCHER.yaml`, `hydra.launcher` in
+config files, a top-level `launch:` section in config files, the command line.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class SelectedLauncher(NamedTuple):
 
 
 class LauncherSettings(NamedTuple):
-    """The launcher's name and its unvalidated settings from config files and from the command line."""
+    """The launcher's name and its unvalidated settings (field → setting) from config files and the command line."""
 
     name: str | None
     files: Layer
@@ -119,13 +119,14 @@ def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequenc
     may_vary: dict[tuple[str, ...], bool] = {}
     seen = set[tuple[str, ...]]()
     for job in jobs:
-        overrides = [
+        overrides = [  # `widen` only extends the sweep's grid, so it is not composed
             override for override in job if not is_launcher_setting(override) and parse_key(override) != WIDEN_KEY
         ]
         choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
         if choices not in may_vary:
             config = compose_hydra(overrides)
             settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH_KEY)} {launcher_overrides}"
+            # Any interpolation other than hydra.*, oc.env and now may depend on a swept value.
             may_vary[choices] = bool(re.search(r"\$\{(?!hydra[.:]|oc\.env:|now:)", settings))
         cache_key = tuple(overrides) if may_vary[choices] else choices
         if cache_key not in seen:
@@ -174,6 +175,7 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
         ]:
             raise ConfigError(*errors)
         return LauncherSettings(name, {}, {})
+    # Settings that still have the built-in file's value get the lowest precedence.
     inherited = {key: resolved.pop(key) for key in list(resolved) if key in built_in and node.get(key) == built_in[key]}
     paths = [path for folder in folders if (path := folder / LAUNCH_KEY / f"{name}.yaml").is_file()][:1]
     sources = [

@@ -2,6 +2,7 @@
 
 Each source (a file, a campaign stage, the command line) is read into a *layer*, which maps the fields of `LaunchConfig`
 to values and remembers how the user wrote them. Values are validated after merging, so an override can correct a file.
+`backend` is the launcher's name: `slurm`, `local` or `debug`.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def read_defaults(backend: str) -> Mapping[str, Any]:
 
 
 def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
-    """Read one source of settings, whose keys start with `prefix` in messages.
+    """Read one source of settings into a layer. Messages show each key with `prefix` in front.
 
     Raises:
         ConfigError: The source gives different values to the two names of a setting.
@@ -168,7 +169,7 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
     layer = {field: setting for field, setting in layer.items() if field not in errors}
     errors |= _check_values(layer, defaults)
     valid = {field: setting for field, setting in layer.items() if field not in errors}
-    sources = {field: str(setting) for field, setting in valid.items()}
+    sources = {field: str(setting) for field, setting in valid.items()}  # each setting as the user wrote it
     try:
         resources = load_resources({**defaults, **dump_layer(valid), "sources": sources})
     except ValidationError as error:
@@ -183,14 +184,14 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
 
 
 def read_resources(backend: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
-    """Validate the resources that a campaign stores under `key`. Raises ConfigError."""
+    """Validate the resources that a campaign (a sequence of sweeps) stores under `key`. Raises ConfigError."""
     resources = build_resources(backend, read_layer(backend, settings, f"{key}."), portable=True)
     resources.sources.clear()  # stored resources are merged, so `key` may not be where the user set them
     return resources
 
 
 def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[str, str]:
-    """Return field → error for unknown settings and, unless `portable`, those that the backend lacks."""
+    """Return field → error for unknown settings and, unless `portable`, settings that the backend does not support."""
     submitit_names = {field: name for name, field in ALIASES.items()}
     supported = [submitit_names.get(field, field) for field in read_defaults(backend)]
     errors = {}

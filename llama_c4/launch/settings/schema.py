@@ -25,9 +25,10 @@ Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1
 
 @frozen
 class LaunchConfig:
-    """The resources and launcher options of a job. They are not part of a run's config or identity.
+    """The resources and launcher options of a job. They are not part of a run's config or config hash.
 
     `conf/launch/NAME.yaml` lists the settings that the launcher NAME supports; the others are null for that launcher.
+    `observation()` declares a field that does not affect training results; its arguments are pydantic constraints.
     """
 
     account: str | None = observation(min_length=1)

@@ -1,10 +1,10 @@
 """The `slurm` launcher: submit all stages at once with job dependencies, so that no driver process has to keep running.
 
-A stage is submitted as job arrays, and a slot is the index of a job in its stage. Each submission writes a manifest
-line, submits a job array on hold, releases it, and writes a second line. If the submitting process dies before the
-release, the held array never runs: the next command finds it by name, cancels it and submits it again. If the process
-dies after the release, the next command finds the array and records it as submitted. Every job is therefore queued
-exactly once.
+A stage is submitted as job arrays, and a slot is the index of a job in its stage. Each submission writes a line to the
+manifest (the submission log), submits a job array on hold, releases it, and writes a second line. If the submitting
+process dies before the release, the held array never runs: the next command finds it by name, cancels it and submits it
+again. If the process dies after the release, the next command finds the array and records it as submitted. Every job is
+therefore queued exactly once.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from llama_c4.launch.stages import DONE_STATES, SUCCESSFUL_STATES, TERMINAL_STAT
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.folder_lock import FolderLock
 
-FIRST_POLL_SECONDS = 0.5
+FIRST_POLL_SECONDS = 0.5  # the polling interval grows from this value to LAST_POLL_SECONDS
 LAST_POLL_SECONDS = 15.0
 ACCOUNTING_TIMEOUT_SECONDS = 60.0
 """Time to wait for the final state of a job that has left the queue. Accounting and shared file systems lag behind."""
@@ -95,12 +95,12 @@ class SlurmCluster:
         return [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
-        """Return the queued and running slots (none if SLURM is missing). Raises SchedulerError if squeue fails."""
+        """Return the queued and running slots (none without SLURM). Raises SchedulerError if squeue fails."""
         observations = [] if _check_commands() else _observe(folder, [stage], require_squeue=True)
         return {
             observation.status.slot
             for observation in observations
-            if observation.is_live and observation.status.state not in DONE_STATES
+            if observation.is_live and observation.status.state not in DONE_STATES  # live: queued or running
         }
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
@@ -128,25 +128,27 @@ class SlurmCluster:
 
         If a job has left the queue without a final state, stop waiting for it after the accounting timeout.
         """
-        progress, pause = StatusLogger(log_prefix), FIRST_POLL_SECONDS
-        gone_since: dict[tuple[str, int], float] = {}
+        status_logger, poll_seconds = StatusLogger(log_prefix), FIRST_POLL_SECONDS
+        left_queue_at: dict[tuple[str, int], float] = {}
         while True:
             now = time.monotonic()
             observations = _cancel_blocked(_observe(folder, stages), stages)
-            progress.update([observation.status for observation in observations])
+            status_logger.update([observation.status for observation in observations])
             unfinished = [
                 observation for observation in observations if observation.status.state not in TERMINAL_STATES
             ]
-            gone = [
+            left_queue = [
                 (observation.status.stage, observation.status.slot)
                 for observation in unfinished
                 if observation.is_live is False
             ]
-            gone_since = {key: gone_since.get(key, now) for key in gone}
-            if len(gone) == len(unfinished) and all(now - gone_since[key] >= self._accounting_timeout for key in gone):
+            left_queue_at = {key: left_queue_at.get(key, now) for key in left_queue}
+            if len(left_queue) == len(unfinished) and all(
+                now - left_queue_at[key] >= self._accounting_timeout for key in left_queue
+            ):
                 return
-            time.sleep(pause)
-            pause = min(LAST_POLL_SECONDS, pause * 1.2)
+            time.sleep(poll_seconds)
+            poll_seconds = min(LAST_POLL_SECONDS, poll_seconds * 1.2)
 
 
 def _check_commands() -> list[str]:
@@ -359,7 +361,7 @@ def _parse_array_id(row: QueueEntry) -> str:
 
 
 def _find_recorded_job_id(folder: Path, submission: Submission) -> str | None:
-    """Return the array's job id from the record of any of its jobs, or None if none has started."""
+    """Return the array's job id from the status file of any of its jobs, or None if none has started."""
     for slot in submission.slots:
         record = read_record(SlotPaths(folder, submission.stage, slot))
         if record is not None and record.submission == submission.name and record.job is not None:
@@ -368,7 +370,7 @@ def _find_recorded_job_id(folder: Path, submission: Submission) -> str | None:
 
 
 def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = False) -> list[Observation]:
-    """Determine the status of every job from its record and squeue, and from sacct where those are inconclusive."""
+    """Determine the status of every job from its status file and squeue, and from sacct if they are inconclusive."""
     submissions = read_manifest(folder)
     slots = [(stage.name, slot) for stage in stages for slot in range(stage.num_slots)]
     submission_by_slot = {key: find_latest_submission(submissions, *key) for key in slots}

@@ -1,7 +1,7 @@
 """Derive a job's status from its record, the queue (squeue) and accounting (sacct). Does no I/O.
 
-A final state in the job's record takes precedence, then the queue, then accounting, which lags behind. A job that none
-of them lists is `unknown`, never `failed`.
+The record is the status file that the job writes. A final state in the record takes precedence, then the queue, then
+accounting, which lags behind. A job that none of them lists is `unknown`, never `failed`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ def resolve_status(
     """Combine the sources of information about one job into its status.
 
     Args:
+        stage: The name of the job's array.
         slot: The job's index in its stage.
         submission: The job's latest submission; None if it was never submitted.
         record: The status file that the job last wrote.

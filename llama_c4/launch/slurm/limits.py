@@ -48,7 +48,7 @@ SITE_SPECIFIC_SETTINGS = ("account", "partition", "qos", "constraint", "gres", "
 
 
 def check_stages(stages: Sequence[Stage]) -> list[str]:
-    """Return the reasons why SLURM would reject the stages or never start them.
+    """Return the reasons why SLURM would reject the stages (job arrays) or never start them.
 
     Stages with identical resources share their messages. Two conditions are logged instead of returned: no node can run
     a job right now (for example because nodes are drained), and a job requests no GPU although the nodes have GPUs.

@@ -60,6 +60,9 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
 def record_timeout_and_check_limit(attempt: Attempt, job: str) -> str:
     """If the job stopped at its time limit, record the timeout and check the total against `max_num_timeout`.
 
+    Args:
+        attempt: The current start of the job.
+        job: The job id, as for `requeue`.
     Returns:
         An error message if the job has timed out too often to be requeued; otherwise "".
     """

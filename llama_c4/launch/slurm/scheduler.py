@@ -17,7 +17,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.launch.slurm.environment import build_client_environment
 
 TIMEOUT_SECONDS = 60.0
-MAX_ATTEMPTS = 3
+MAX_ATTEMPTS = 3  # for `release` and `cancel`; the other commands are not retried here
 PAUSE_SECONDS = 1.0
 DEFAULT_MAX_ARRAY_SIZE = 1001
 """SLURM's default for MaxArraySize."""

@@ -48,8 +48,11 @@ def submit_held(
     """Submit a job array on hold, so that it does not start until it is released.
 
     Args:
+        folder: The folder of the jobs' files.
+        stage: The name under which the jobs' plan, status files and logs are stored.
         entry_point: The function that the jobs run, as `module:function`.
-        job_indices: The jobs' indices in the stage, one per array task.
+        job_indices: The jobs' indices within `stage`, one per array task.
+        name: The unique SLURM job name.
         parallel: Maximum number of concurrent tasks; None means no limit.
         dependency: The value of sbatch's `--dependency`.
         cluster: The target cluster on a multi-cluster site; None means this machine's.

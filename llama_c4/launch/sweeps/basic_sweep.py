@@ -17,7 +17,7 @@ from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 logger = get_logger(__name__)
 
 Train = Callable[[RunConfig, RunInputs | None], int]
-"""Trains one config and returns the exit code. It gets the run's plan and token cache if they are already open."""
+"""Trains one config and returns the exit code. It gets the run's batch schedule and token cache if already built."""
 
 
 def run_basic_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train) -> tuple[int, list[str]]:

@@ -1,4 +1,4 @@
-"""Run a sweep with `hydra/launcher=slurm|local|debug`, as a single stage of jobs.
+"""Run a sweep with `hydra/launcher=slurm|local|debug`, as a single stage (job array).
 
 All jobs are composed and validated first. Their resolved configs and Hydra settings are stored as files, and a
 submitted job receives only its slot (its index in the stage).
@@ -55,6 +55,9 @@ logger = get_logger(__name__)
 def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> tuple[int, list[str]]:
     """Submit all jobs and, unless `launch.detach` is set, wait until they have ended.
 
+    Args:
+        on: The launcher's name.
+        launch: The jobs' resources and launcher settings.
     Returns:
         The exit code (0, 1 if a job failed, or 75 if a job was stopped) and one line per failed job.
     Raises:
@@ -99,7 +102,7 @@ def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
-    """Order the jobs as in the folder's existing plan, because job states are stored by index."""
+    """Order the jobs as in the folder's existing plan.json, because job states are stored by index."""
     paths = SlotPaths(folder, SWEEP_STAGE_NAME, 0)
     if not paths.plan.exists():
         return list(jobs)
@@ -145,7 +148,7 @@ def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
     errors = [*cluster.check_stages([stage]), *check_data(jobs)]
     for job in jobs:
         try:
-            is_finished(job.config, run_folder(job.config))
+            is_finished(job.config, run_folder(job.config))  # raises if the run folder is unusable
         except UserError as error:
             errors.append(f"job {job.number} ({job.label}): {error}")
     if errors:
@@ -154,6 +157,7 @@ def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
 
 def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
     """Return the sweep's job folder: next to its runs, and named by a hash of the runs and the launcher."""
+    # `recipe_identity` is the hash of the settings that affect a run's result.
     runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
     digest = hashlib.sha256(json.dumps([on, runs]).encode()).hexdigest()
     candidates = [directory / f"{on}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
@@ -162,7 +166,7 @@ def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
 
 
 def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
-    """Write each job's resolved config, and then the plan that lists them."""
+    """Write each job's resolved config, and then the plan.json that lists them."""
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
     make_folders(folder, SWEEP_STAGE_NAME)

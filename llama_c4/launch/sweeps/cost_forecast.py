@@ -1,8 +1,9 @@
 """Forecast the time, disk space and memory of runs before they start, and check their token caches.
 
-All numbers are estimates. Times cover training only, and derive from a throughput in targets (predicted tokens) per
-second. It is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is
-unknown. Packed workers are the model replicas of simulated decentralized training.
+All numbers are estimates. Times cover training only, and derive from a throughput in tokens per second. The throughput
+is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is unknown. A stage
+is one sweep of a multi-stage campaign, or a whole plain sweep. Packed workers are the model replicas of simulated
+decentralized training.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from llama_c4.run.loggers import check_loggers
 NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
 """Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""
 NUM_RECOVERY_CHECKPOINTS = 2
-"""Recovery checkpoints that a run keeps while it trains. A mid-update checkpoint also holds the gradients."""
+"""Periodic checkpoints that a run keeps while it trains. During gradient accumulation, they also hold the gradients."""
 CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
 LOADER_KEYS = (
     "data.loader",
@@ -49,9 +50,9 @@ LOADER_KEYS = (
 
 Device = Literal["cpu", "cuda"]
 Throughputs = Mapping[tuple[int, int], Sequence[float]]
-"""(Number of parameters, number of packed workers or 1) → throughputs of finished runs, in targets per second."""
+"""(Number of parameters, number of packed workers or 1) → throughputs of finished runs, in tokens per second."""
 BenchmarkLookup = Callable[[RunConfig], float | None]
-"""Returns a run's throughput in targets per second, if it was benchmarked on the jobs' machine."""
+"""Returns a run's throughput in tokens per second, if it was benchmarked on the jobs' machine."""
 
 
 def skip_benchmark_lookup(config: RunConfig) -> float | None:
@@ -79,8 +80,8 @@ class Forecast:
         num_jobs: Maximum number of runs.
         num_parameters: Parameters per model.
         num_workers: Number of packed workers, or 1.
-        targets: Targets per run.
-        rate: Throughput in targets per second; None if unknown.
+        targets: Training tokens per run.
+        rate: Throughput in tokens per second; None if unknown.
         source: The origin of `rate`, for messages.
         disk_bytes: Total disk space of all finished runs.
         working_bytes: Additional disk space of one run while it trains.
@@ -124,7 +125,7 @@ def forecast_stages(
     Args:
         num_jobs: Stage → maximum number of runs.
         runs: Stage → all candidate runs.
-        user_rates: Stage → throughput from `--rate`, in targets per second. The key "" applies to all stages.
+        user_rates: Stage → throughput from `--rate`, in tokens per second. The key "" applies to all stages.
         history: Throughputs of finished runs.
         device: The jobs' device, for runs whose `runtime.device` does not specify it.
         lookup_benchmark: Used if the user gave no throughput and no run of the same size has finished.
@@ -225,7 +226,7 @@ def _count_workers(run: RunSummary) -> int:
 
 
 def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> int:
-    """Estimate a checkpoint's size: every worker's weights and optimizer state, plus the gradients mid-update."""
+    """Estimate a checkpoint's size: every worker's weights and optimizer state, plus gradients if `in_update`."""
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
     if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
@@ -234,7 +235,7 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> 
 
 
 def estimate_disk_bytes(config: RunConfig) -> int:
-    """Estimate a finished run's size: final.pt and epoch checkpoints (per its policy), plus the dynamics files."""
+    """Estimate a finished run's size: final.pt, epoch checkpoints and the recorded training dynamics."""
     training = config.training
     num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
     workers = num_workers(config.topology) or 1
@@ -254,7 +255,7 @@ def estimate_dynamics_bytes(config: RunConfig) -> int:
     )
     num_stored = num_parameters(config.model) - num_excluded
     vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
-    loss_bytes = 2 * (config.data.fixed_tokens or 0)
+    loss_bytes = 2 * (config.data.fixed_tokens or 0)  # 2 bytes per token of the fixed training set
     files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
     return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)
 
@@ -282,8 +283,9 @@ def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list
     """Open the token caches of all unfinished runs. Runs with the same data settings share one open cache.
 
     Returns:
-        Each run's plan and token cache (None if the run is finished or its cache is unusable), and one error per
-        unusable cache. The error includes the command that prepares the cache for the run that needs the most tokens.
+        Each run's training plan (batch schedule) and token cache (None if the run is finished or its cache is
+        unusable), and one error per unusable cache. The error includes the command that prepares the cache for the run
+        that needs the most tokens.
     """
     run_inputs: list[RunInputs | None] = [None] * len(runs)
     caches: dict[object, TokenCache] = {}
@@ -299,7 +301,7 @@ def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list
             caches[cache_key] = caches.get(cache_key) or open_run_inputs(config, runs[index].overrides).cache
             run_inputs[index] = RunInputs(plan, caches[cache_key])
         except DataError as error:
-            settings = select_settings(config, "recipe")
+            settings = select_settings(config, "recipe")  # the settings that affect the result
             first_settings, _ = errors.setdefault(cache_dir, (settings, str(error)))
             conflicts = [
                 key
@@ -315,17 +317,17 @@ def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list
 
 
 def format_forecast(forecasts: Sequence[Forecast]) -> str:
-    """Format a table of each stage's jobs, model size, targets, time, disk space and memory, with totals."""
+    """Format a table of each stage's jobs, model size, tokens, time, disk space and memory, with totals."""
     header = ("stage", "jobs", "parameters", "targets/run", "targets/s", "time/run", "time", "disk", "memory/run")
     rows = [header, *(_format_row(f) for f in forecasts)]
     hours = [f.hours for f in forecasts]
     total_hours = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
     jobs = sum(f.num_jobs for f in forecasts)
-    targets = sum(f.num_jobs * f.targets for f in forecasts)
+    tokens = sum(f.num_jobs * f.targets for f in forecasts)
     disk = formatting.format_memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
         rows.append(
-            ("all", str(jobs), "", formatting.format_compact(targets), "", "", _format_hours(total_hours), disk, "")
+            ("all", str(jobs), "", formatting.format_compact(tokens), "", "", _format_hours(total_hours), disk, "")
         )
     sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
     working_disk = formatting.format_memory(max(f.working_bytes for f in forecasts))

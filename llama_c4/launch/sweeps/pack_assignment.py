@@ -42,6 +42,7 @@ def plan_packs(
     )
     groups: dict[str, list[PackedRun]] = {}
     for job in jobs:
+        # Runs with equal keys can share a pack.
         groups.setdefault(compute_pack_key(job.config) or job.label, []).append(job)
     return [pack for group in groups.values() for pack in _split_to_fit(group, estimate, measure)]
 
@@ -77,7 +78,7 @@ def estimate_memory_fraction(config: RunConfig) -> float | None:
 
 
 def measure_memory_fraction(config: RunConfig) -> float | None:
-    """Measure the fraction of device memory with one full update on random tokens; None if it runs out of memory."""
+    """Measure the fraction of device memory that one training step on random tokens uses; None if out of memory."""
     import torch
 
     from llama_c4.data.batch import Batch

@@ -32,7 +32,7 @@ def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]
     A failed run is reported and the others continue. A stop signal ends the sweep.
 
     Args:
-        run_inputs: Each job's plan and token cache, from `open_data`.
+        run_inputs: Each job's training plan (batch schedule) and token cache, from `open_data`.
     Returns:
         The exit code (0, 1 if a job failed, or 75 or 130 if the sweep was stopped) and one line per failed job.
     Raises:

@@ -152,7 +152,7 @@ class _Task:
 
 @cache
 def _listen_in_worker() -> StopRequest:
-    """Catch stop signals for the rest of the worker's life, so that it survives them between jobs."""
+    """Catch stop signals for the rest of the worker's life, so that a signal between jobs does not kill it."""
     return StopRequest().__enter__()
 
 

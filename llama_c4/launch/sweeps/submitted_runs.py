@@ -1,7 +1,7 @@
 """Find the jobs that earlier sweeps submitted for the same run folders, and wait for them.
 
-Earlier sweeps are found in the `sweeps/` subdirectory of each output directory, which holds their folders or links to
-them. A slot is the index of a job in its sweep.
+Earlier sweeps are found in the `sweeps/` subdirectory of each output directory, which holds the sweeps' folders or
+symlinks to them. A slot is the index of a job in its sweep.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def list_sweep_dirs(jobs: Sequence[Job]) -> list[Path]:
 
 
 def read_planned_runs(folder: Path) -> list[dict[str, str]]:
-    """Read a sweep's plan, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
+    """Read a sweep's plan.json, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
     path = SlotPaths(folder, SWEEP_STAGE_NAME, 0).plan
     with suppress(KeyError, TypeError):
         runs: list[dict[str, str]] = read_json(path)["runs"]
@@ -112,6 +112,7 @@ def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> 
         if slot not in active and not (slot in done and submission.cluster == on and _has_result(job)):
             continue
         config_file = folder / plan[slot]["config"]
+        # "recipe" is the hash of the settings that affect the run's result.
         if (plan[slot].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
             yield SubmittedRun(job, folder, slot, slot in active)
         elif slot in active:
@@ -129,19 +130,23 @@ def _has_result(job: Job) -> bool:
 def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
     """Wait until some slots of a sweep have left the queue, without starting or waiting for its other slots."""
     submission = read_manifest(folder)[-1]
-    cluster, pause, last_active = load_cluster(submission.cluster), slurm.FIRST_POLL_SECONDS, time.monotonic()
+    cluster, poll_seconds, last_active_time = (
+        load_cluster(submission.cluster),
+        slurm.FIRST_POLL_SECONDS,
+        time.monotonic(),
+    )
     while True:
         with suppress(SchedulerError):  # if the SLURM controller is busy, try again at the next poll
             if slots & cluster.find_active(folder, submission.as_stage):
-                last_active = time.monotonic()
+                last_active_time = time.monotonic()
             else:
                 statuses = [
                     status for status in cluster.read_statuses(folder, [submission.as_stage]) if status.slot in slots
                 ]
                 # Accounting lags behind the queue, so wait a limited time for unknown states to resolve.
-                is_overdue = time.monotonic() - last_active > slurm.ACCOUNTING_TIMEOUT_SECONDS
+                is_overdue = time.monotonic() - last_active_time > slurm.ACCOUNTING_TIMEOUT_SECONDS
                 if is_overdue or all(status.state != "unknown" for status in statuses):
                     # A local job stays pending forever if the process that would start it has died.
                     return [replace(s, state="stopped") if s.state == "pending" else s for s in statuses]
-        time.sleep(pause)
-        pause = min(slurm.LAST_POLL_SECONDS, pause * 1.2)
+        time.sleep(poll_seconds)
+        poll_seconds = min(slurm.LAST_POLL_SECONDS, poll_seconds * 1.2)

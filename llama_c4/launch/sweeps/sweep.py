@@ -40,7 +40,7 @@ from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 logger = get_logger(__name__)
 
 LAUNCHERS = ("basic", "packed")
-"""The launchers that train in this process."""
+"""The launchers that train in this process: one run at a time (`basic`), or several runs batched (`packed`)."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,8 @@ class Sweep:
         launch: The jobs' resources, if the launcher has a job queue.
         jobs: A grid's jobs. For a search, one example job per trial, used only for cost estimates.
         config: The full Hydra config without the swept values.
-        widening: The key and limit for extending the grid, if `widen` is set.
+        widening: The key and limit for `widen=N`, which extends the grid up to N times if the optimum may lie outside
+            it.
         search: The search, if `hydra/sweeper` selects a sweeper plugin.
     """
 

@@ -97,6 +97,7 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
 
     Args:
         jobs: All jobs of the sweep so far.
+        key: The setting that gets new values.
         may_grow: If False, only print the optima, which show where the grid is still too narrow.
     """
     runs = [run for run in map(_read_finished_run, jobs) if run is not None]
@@ -108,7 +109,7 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
         )
         return []
     analysis, new_overrides = estimate_optima(runs, key), list[list[str]]()
-    for optimum in analysis.responses:
+    for optimum in analysis.responses:  # one per combination of the other swept settings
         best_run_folders = {run.path for run in optimum.runs}
         best_jobs = [job for job, run in zip(jobs, runs, strict=True) if run.path in best_run_folders]
         extension = (
