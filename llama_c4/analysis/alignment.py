@@ -1,18 +1,19 @@
-"""Alignment of gradient noise and consensus errors with the Hessian at one checkpoint.
+"""Alignment of gradient noise and other directions with the Hessian at one checkpoint.
 
-Let ḡ and H be the gradient and Hessian of the mean loss over one virtual epoch (a fixed number of training tokens).
-There are three kinds of directions:
+Let ḡ and H be the gradient and Hessian of the mean loss over one epoch, which here means a fixed number of training
+tokens. There are three kinds of directions:
 
-    noise       v_k = g_k - ḡ, where g_k is the gradient of the k-th sampled training-size batch
+    noise       v_k = g_k - ḡ, where g_k is the gradient of the k-th sampled batch, of the size used in training
     random      Rademacher vectors (independent elements ±1)
-    consensus   e_i = x_i - x̄ for each packed worker, with H evaluated at x̄
+    consensus   e_i = x_i - x̄, the deviation of worker i's weights from the workers' mean, with H evaluated at x̄
 
 For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.estimators.quadratic_forms`).
-Consensus errors exist only for packed workers (simulated decentralized training).
+Consensus errors exist only in simulated decentralized training, where each worker is a replica of the model.
 
-The work is split into resumable parts. Each part is one pass over the epoch for a group of directions of one kind, and
-saves the number of finished blocks (sequences) and a running sum per direction. When a noise part resumes, it
-recomputes its gradients, which are about 3% of its work.
+The computation is split into resumable work units (`Part`). Each unit is one pass over the epoch for a group of
+directions of one kind. It saves the number of finished sequences (`num_blocks`; the data loader calls a sequence a
+block) and a running sum per direction. Noise directions are not saved: a resumed unit recomputes their gradients, which
+is about 3% of its work.
 
 Notation: D = number of parameters.
 """
@@ -49,13 +50,16 @@ DirectionStats = list[dict[str, float]]
 
 
 class AlignmentStudy:
-    """`Study` of the Hessian's quadratic form along noise, random and consensus directions.
+    """Analysis of v'Hv along noise, random and consensus directions. Implements the `Study` protocol.
 
     Args:
-        model: Holds the checkpoint's weights. It must support the HVP backend while a part runs.
+        model: Holds the checkpoint's weights. Call `run` inside `use_hvp_backend` for this model.
         epoch: Data for the gradient and the Hessian.
-        workers: Weights of each packed worker whose consensus error is measured.
-        batch_size: Blocks per Hessian-vector product (HVP).
+        workers: Weights of each worker whose consensus error is measured.
+        config: Provides the seed and the numbers of directions.
+        batch_size: Sequences per Hessian-vector product (HVP).
+        progress: Logs progress messages.
+        hessian: Class that computes HVPs, exactly or by finite differences.
     """
 
     def __init__(
@@ -72,11 +76,11 @@ class AlignmentStudy:
         self._model, self._epoch, self._workers, self._progress = model, epoch, workers, progress
         self._seed, self._batch_size, self._hessian = config.seed, batch_size, hessian
         self.name = f"alignment_{epoch.name}"
-        order = torch.randperm(
+        shuffled_batches = torch.randperm(
             epoch.num_batches, generator=make_generator(config.seed, "batches of an analysis")
         ).tolist()
         indices_by_kind: dict[str, Sequence[int]] = {
-            "noise": sorted(order[: config.noise_samples]),
+            "noise": sorted(shuffled_batches[: config.noise_samples]),
             "random": range(config.random_samples),
             "consensus": range(len(workers)),
         }
@@ -94,19 +98,21 @@ class AlignmentStudy:
         self.parts = tuple(self._part_indices)
 
     def run(self, name: str, part: Part) -> None:
-        """Accumulate v'Hv over the epoch for the directions of one part."""
-        indices, num_blocks = self._part_indices[name], self._epoch.num_blocks
+        """Accumulate v'Hv over the epoch for the directions of one work unit, saving its progress in `part`."""
+        indices, num_sequences = self._part_indices[name], self._epoch.num_blocks
         saved = part.read() or {"num_blocks": 0, "sums": [0.0] * len(indices)}
-        if saved["num_blocks"] == num_blocks:
+        if saved["num_blocks"] == num_sequences:
             return
         directions, saved["directions"] = self._build_directions(name.partition("_")[0], indices)
-        self._progress.begin(f"{self.name}, {name}", steps=-(-(num_blocks - saved["num_blocks"]) // self._batch_size))
+        self._progress.begin(
+            f"{self.name}, {name}", steps=-(-(num_sequences - saved["num_blocks"]) // self._batch_size)
+        )
         for batch in self._epoch.iter_blocks(self._batch_size, first=saved["num_blocks"]):
             self._progress.step()
             forms = self._hessian(self._build_objective(batch)).quadratic_forms(directions)
             saved["sums"] = [total + form * batch.num_targets for total, form in zip(saved["sums"], forms, strict=True)]
             saved["num_blocks"] += len(batch.tokens)
-            part.save(saved, is_done=saved["num_blocks"] == num_blocks)
+            part.save(saved, is_done=saved["num_blocks"] == num_sequences)
 
     def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
         """Summarize each kind as KIND/form, KIND/curvature and the other fields of `QuadraticForms`."""
@@ -133,8 +139,10 @@ class AlignmentStudy:
         if kind == "random":
             vectors = [random_signs(objective, self._seed, index) for index in indices]
         else:
-            center = objective.weights()
-            vectors = [objective.layout.flatten(self._workers[worker]).to(center) - center for worker in indices]
+            mean_weights = objective.weights()
+            vectors = [
+                objective.layout.flatten(self._workers[worker]).to(mean_weights) - mean_weights for worker in indices
+            ]
         return vectors, [{"squared_norm": dot(v, v)} for v in vectors]
 
     def _build_noise_directions(self, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
@@ -161,12 +169,12 @@ class AlignmentStudy:
         return vectors, stats
 
     def _gradient_sum(self, chunks: Iterable[Batch]) -> tuple[Tensor, int]:
-        """Compute the gradient of one batch's summed loss, [D] float64, and its number of targets."""
+        """Compute the gradient of one batch's summed loss, [D] float64, and its number of tokens."""
         total, num_targets = None, 0
         for chunk in chunks:
             objective = self._build_objective(chunk)
             total = objective.zeros() if total is None else total
-            objective.add(total, objective.gradients_of_sum(chunk), over=1)
+            objective.add(total, objective.gradients_of_sum(chunk), over=1)  # total += gradients; `over` is a divisor
             num_targets += chunk.num_targets
         assert total is not None
         return total, num_targets

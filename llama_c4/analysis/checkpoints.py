@@ -71,8 +71,8 @@ class AnalyzedWeights:
         name: `model`, `mean` or a worker name such as `worker_002`.
         update: Number of completed updates.
         weights: Tensors by name, on the CPU.
-        workers: Weights of each packed worker (simulated decentralized training), for consensus errors. Empty unless
-            `weights` is the workers' mean.
+        workers: In simulated decentralized training, the weights of each worker (model replica). Empty unless `weights`
+            is the workers' mean.
         folder: Output folder for the results.
     """
 
@@ -94,7 +94,7 @@ class AnalyzedWeights:
 
 
 def select_weights(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> AnalyzedWeights:
-    """Select a checkpoint's model, the mean of its packed workers, or one worker."""
+    """Select a checkpoint's model, or for decentralized training the workers' mean or one worker."""
     check_model_selection(topology, worker, source=stored.path)
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"

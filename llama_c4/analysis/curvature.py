@@ -1,4 +1,4 @@
-"""Curvature and gradient noise of the loss at one checkpoint, measured on a probe set (fixed batches).
+"""Curvature and gradient noise of the loss at one checkpoint, measured on fixed batches (the probe set).
 
     extremes    largest and smallest eigenvalues of the Hessian H, and the top eigenvalue of each layer's diagonal block
     sharpness   top eigenvalue relative to the optimizer's stability threshold:
@@ -10,10 +10,10 @@
     spectrum    trace and spectral density, by stochastic Lanczos quadrature
     gns         gradient noise scale, from the batches of the probe set
 
-Quantities that can also be recorded during training have the same keys there (see `dynamics.recording`). The `_error`
-of an eigenvalue or curvature is its sampling error, estimated from the two halves of the probe set (see `SplitHalf`).
-An eigenvalue's `_residual` measures solver convergence. The study is split into parts (one estimator on the whole set
-or on one half), each computed by a single process.
+Quantities that are also recorded during training use the same keys (see `dynamics.recording`). The `_error` of an
+eigenvalue or curvature is its sampling error: half the difference between its values on the two halves of the probe set
+(the split-half error). An eigenvalue's `_residual` measures solver convergence. The computation is split into resumable
+work units (`Part`). Each runs one estimator on the whole set or on one half, in a single process.
 
 Notation: D = number of parameters.
 """
@@ -59,11 +59,15 @@ JsonScalars = dict[str, Any]
 
 
 class CurvatureStudy:
-    """`Study` of the Hessian spectrum, sharpness and gradient noise.
+    """Analysis of the Hessian spectrum, sharpness and gradient noise. Implements the `Study` protocol.
 
     Args:
-        model: Holds the checkpoint's weights. It must support the HVP backend while a part runs.
+        model: Holds the checkpoint's weights. Call `run` inside `use_hvp_backend` for this model.
         probe_set: Must have at least two batches.
+        threshold: The optimizer's learning rate and stability threshold at the checkpoint.
+        config: Provides the seed and the settings of the estimators.
+        progress: Logs progress messages.
+        hessian: Class that computes Hessian-vector products, exactly or by finite differences.
     """
 
     name = "curvature"
@@ -82,13 +86,20 @@ class CurvatureStudy:
         self._hessian_class = hessian
         self._probe_sets = dict(zip(("whole", *PROBE_SET_HALVES), (probe_set, *probe_set.halves()), strict=True))
         self._layout = Objective(model, probe_set).layout
-        names = ("probe_sequences", "eigenvalues", "tolerance", "max_products", "density_samples", "density_steps")
+        setting_names = (
+            "probe_sequences",
+            "eigenvalues",
+            "tolerance",
+            "max_products",
+            "density_samples",
+            "density_steps",
+        )
         self.settings: Mapping[str, Any] = {
             "seed": config.seed,
             "probe_set": f"{probe_set.name}:{probe_set.digest[:16]}",
             # The halves and the noise scale depend on the batching, which the digest does not cover.
             "probe_batches": [len(batch.tokens) for batch in probe_set.batches],
-            **{name: getattr(config, name) for name in names},
+            **{name: getattr(config, name) for name in setting_names},
         }
         searches: dict[str, Callable[[ResumeState], JsonScalars]] = {}
         for subset in self._probe_sets:
@@ -111,7 +122,7 @@ class CurvatureStudy:
         self.parts = (*self._searches, *self._single_pass_parts)
 
     def run(self, name: str, part: Part) -> None:
-        """Compute one part unless it is already done, resuming an interrupted search."""
+        """Compute one work unit unless it is already done, resuming it if it was interrupted."""
         if part.read():
             return
         self._progress.begin(f"{self.name}, {name}")
@@ -122,7 +133,7 @@ class CurvatureStudy:
             part.save(to_strict(self._searches[name](state)), is_done=True)
 
     def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
-        """Merge the results of all parts and add split-half errors."""
+        """Merge the results of all work units and add split-half errors."""
         if not all(progress.values()):
             return None
         results = {name: from_strict(result) for name, result in progress.items()}
@@ -155,9 +166,13 @@ class CurvatureStudy:
         return {name: getattr(self._config, name) for name in ("tolerance", "max_products", "seed")}
 
     def _measure_extremes(self, subset: str, state: ResumeState) -> JsonScalars:
-        count = self._config.eigenvalues
+        num_eigenvalues = self._config.eigenvalues
         extremes, _ = extreme_eigenvalues(
-            self._build_hessian(subset), top=count, bottom=count, standing=state, **self._lanczos_options()
+            self._build_hessian(subset),
+            top=num_eigenvalues,
+            bottom=num_eigenvalues,
+            standing=state,
+            **self._lanczos_options(),
         )
         scalars: JsonScalars = {"sharpness/raw": extremes.top[0].value * self._threshold.lr / 2}
         for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
@@ -182,7 +197,7 @@ class CurvatureStudy:
     def _measure_preconditioned_sharpness(self, subset: str, scale: Tensor, state: ResumeState) -> JsonScalars:
         """Measure the preconditioned sharpness when the parameters differ in learning rate or momentum.
 
-        Otherwise it is derived from the relative sharpness.
+        If they all share these values, `_measure_relative_sharpness` derives it from its own result.
         """
         extremes, _ = relative_sharpness(self._build_hessian(subset), scale, state=state, **self._lanczos_options())
         top = extremes.top[0]
@@ -223,12 +238,12 @@ class CurvatureStudy:
 
     def _measure_noise(self) -> JsonScalars:
         objective = Objective(self._model, self._probe_sets["whole"])
-        squares, counts, total = [], [], objective.zeros()
+        squared_norms, token_counts, mean_gradient = [], [], objective.zeros()
         for gradient, batch in objective.batch_gradients():
-            squares.append(dot(gradient, gradient))
-            counts.append(batch.num_targets)
-            total.add_(gradient, alpha=batch.num_targets / self._probe_sets["whole"].num_targets)
-        scale = noise_scale(np.array(squares), np.array(counts), dot(total, total))
+            squared_norms.append(dot(gradient, gradient))
+            token_counts.append(batch.num_targets)
+            mean_gradient.add_(gradient, alpha=batch.num_targets / self._probe_sets["whole"].num_targets)
+        scale = noise_scale(np.array(squared_norms), np.array(token_counts), dot(mean_gradient, mean_gradient))
         return {
             "gns/b_simple": scale.b_simple,
             "gns/b_simple_error": scale.b_simple_error,

@@ -1,10 +1,10 @@
-"""One virtual epoch of data for an analysis: either the first training epoch, or equally many unseen tokens.
+"""One epoch of data for an analysis: the first training epoch, or as many tokens that the run never trained on.
 
-A virtual epoch is a fixed number of training tokens. Blocks (sequences of T targets) and batches are formed as in
-training. If packed workers (simulated decentralized training) share one stream, each takes every N-th block of an
-update, so one update yields N batches.
+An epoch is a fixed number of training tokens, not a pass over the corpus. Sequences (the data loader calls them blocks)
+and batches are formed as in training. In simulated decentralized training, N workers may share one data stream. Each
+then takes every N-th sequence of an update, so one update yields N batches.
 
-Notation: N = number of workers that split each update, T = targets (predicted tokens) per block.
+Notation: N = number of workers that split each update, T = tokens per sequence.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from llama_c4.training_plan import TrainingPlan
 
 @dataclass(frozen=True, eq=False)
 class Epoch:
-    """A contiguous range of a block stream, divided into updates.
+    """A contiguous range of a stream of sequences, divided into updates.
 
     Attributes:
         name: `seen` or `unseen`.
-        stream: Block stream that contains the epoch.
-        updates: Consecutive block ranges, one per update.
+        stream: Data stream that contains the epoch.
+        updates: Consecutive ranges of sequence positions, one per update.
         num_workers: N.
         context_length: T.
     """
@@ -55,11 +55,11 @@ class Epoch:
         return len(self.updates) * self.num_workers
 
     def iter_blocks(self, size: int, *, first: int = 0) -> Iterator[Batch]:
-        """Iterate over the blocks from offset `first` in chunks of `size`. The last chunk may be smaller."""
+        """Iterate over the sequences from offset `first` in chunks of `size`. The last chunk may be smaller."""
         return self._iter_chunks(range(self.updates[0].start + first, self.updates[-1].stop), size, 0, 1)
 
     def batch(self, index: int, size: int) -> Iterator[Batch]:
-        """Iterate over one batch (one worker's blocks in one update) in chunks of `size`."""
+        """Iterate over one batch (one worker's sequences in one update) in chunks of `size`."""
         update, worker = divmod(index, self.num_workers)
         return self._iter_chunks(self.updates[update], size, worker, self.num_workers)
 
@@ -67,7 +67,7 @@ class Epoch:
         for first in range(positions.start, positions.stop, size * stride):
             chunk = self.stream.batch(first, min(size * stride, positions.stop - first))
             tokens, targets = chunk.tokens[start::stride], chunk.targets[start::stride]
-            yield Batch(tokens, targets, targets.numel())  # blocks have no padding; ProbeSet verifies the count
+            yield Batch(tokens, targets, targets.numel())  # there is no padding; ProbeSet verifies the count
 
 
 def open_epoch(
@@ -82,10 +82,14 @@ def open_epoch(
     """Open the epoch for an analysis.
 
     Args:
-        name: `seen` is virtual epoch 1 in training order. `unseen` is the same number of blocks in loader v2 order,
-            starting at the first shard group that training did not touch.
-        worker: Worker whose stream to use, if each packed worker has its own stream.
+        config: The run's config.
+        cache: The run's tokenized corpus.
+        name: `seen` is the first epoch in training order. `unseen` has the same number of sequences, and starts at the
+            first shard group (shards that are shuffled together) that training did not read. It is always read with
+            version 2 of the data loader.
+        worker: Worker whose stream to use, if each worker has its own stream.
         num_updates: Use only the first `num_updates` updates; None uses all.
+        device: Device of the batches.
 
     Raises:
         DataError: The cache has too few tokens. The message gives the required number.
@@ -117,27 +121,27 @@ def _open_unseen(
     data: DataConfig, cache: TokenCache, plan: TrainingPlan, *, num_blocks: int, seed: int, device: torch.device
 ) -> tuple[BlockStream, int]:
     """Open a loader v2 stream, and return it with the position of the first shard group after the training data."""
-    length, group_size = plan.context_length, data.shuffle_group_size or 1
+    context_length, group_size = plan.context_length, data.shuffle_group_size or 1
     fixed_tokens = data.fixed_tokens
-    trained_blocks = plan.total_blocks if fixed_tokens is None else fixed_tokens // length
+    num_trained_sequences = plan.total_blocks if fixed_tokens is None else fixed_tokens // context_length
     order = GroupOrder(
         [shard.num_tokens for shard in cache.train.shards],
         group_size=group_size,
-        context_length=length,
+        context_length=context_length,
         seed=None,
         complete=cache.train.complete,
-        stride=cache.train.block_stride(length),
+        stride=cache.train.block_stride(context_length),
     )
     # Loader v1 may have read into an incomplete last group, in which case no unseen group remains.
-    last_block = min(trained_blocks, order.capacity) - 1
-    start = order.span(order.find_span(last_block)).end_position if last_block >= 0 else 0
+    last_trained_sequence = min(num_trained_sequences, order.capacity) - 1
+    start = order.span(order.find_span(last_trained_sequence)).end_position if last_trained_sequence >= 0 else 0
     if start + num_blocks > order.capacity:
         required_tokens = count_required_group_tokens(
             start + num_blocks,
             shard_tokens=data.shard_tokens,
             group_size=group_size,
-            context_length=length,
-            stride=cache.train.block_stride(length),
+            context_length=context_length,
+            stride=cache.train.block_stride(context_length),
         )
         raise DataError(
             f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "
@@ -145,7 +149,7 @@ def _open_unseen(
         )
     stream = open_group_stream(
         cache,
-        context_length=length,
+        context_length=context_length,
         group_size=group_size,
         seed=seed if data.shuffle_blocks else None,
         total_blocks=start + num_blocks,

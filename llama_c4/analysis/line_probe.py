@@ -23,17 +23,19 @@ from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
 
 WHOLE_STEP = "whole"
-"""Name of the part that updates all blocks together."""
+"""Name of the work unit (`Part`) that updates all layers together."""
 
 
 class LineStudy:
-    """`Study` of the loss along an update.
+    """Analysis of the loss along an update. Implements the `Study` protocol.
 
     Results use the same `line/` keys as measurements during training, with a `/BLOCK` suffix for a single block.
 
     Args:
         model: Holds the checkpoint's weights.
-        change: The next update u, [D]. Blocks that it does not change are skipped.
+        probe_set: The fixed batches on which the loss is evaluated.
+        weight_delta: The next update, as a flat vector. Blocks that it does not change are skipped.
+        progress: Logs progress messages.
     """
 
     name = "line"

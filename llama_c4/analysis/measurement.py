@@ -1,4 +1,7 @@
-"""The `Study` protocol and its driver. A study is split into parts that processes compute independently."""
+"""The `Study` protocol, for one analysis of one checkpoint, and the functions that run a study.
+
+A study is split into parts: resumable work units that separate processes can compute independently.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +66,9 @@ def run_study(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path |
     the result, so different settings or weights never overwrite an existing file.
 
     Args:
-        metadata: Leading fields of the record, which identify the checkpoint, its weights and the run's recipe (the
-            settings that affect training).
+        study: The study to run.
+        folder: Output folder.
+        metadata: Leading fields of the JSON result, which identify the checkpoint, its weights and the run's settings.
 
     Returns:
         The path of the result, or None if other processes are still working on parts.

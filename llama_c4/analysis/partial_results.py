@@ -1,4 +1,4 @@
-"""Resumable parts of an analysis, each with a folder that stores its progress.
+"""Resumable work units ("parts") of an analysis, each with a folder that stores its progress.
 
 A process claims a part by locking its folder, and the lock is released if the process dies. The same command can
 therefore be started on any number of machines at any time. An interrupted part resumes from its last save.
@@ -69,7 +69,7 @@ class Part:
 
     @contextmanager
     def open_search_state(self) -> Iterator[ResumeState]:
-        """Yield the state dict of an iterative search, restored from an interrupted process if one saved it.
+        """Yield the state dict of an iterative solver such as Lanczos, restored if an interrupted process saved it.
 
         The state can be gigabytes, so it is written only on an interrupt. A killed process saves nothing.
 

@@ -35,9 +35,12 @@ def check_recorded_loss(
     """Recompute a recorded loss with the run's forward pass and compare the two values.
 
     Args:
+        run_dir: Run folder that holds the recorded losses.
         update: Number of completed updates at the checkpoint.
         config: The run's config. `trainer.rechecked_micro_batches` sets how many micro-batches are compared.
+        cache: The run's tokenized corpus.
         model: Holds the checkpoint's weights.
+        runtime: The device and precision of training.
 
     Returns:
         A message for the user, or None if the run is not full-batch, the check is disabled or no loss was recorded.
@@ -71,12 +74,14 @@ def _recompute_micro_batch_loss(
     rows, fixed_tokens = read_micro_batches(run_dir, update + 1), config.data.fixed_tokens
     if rows is None or fixed_tokens is None:
         return None
-    size, length = config.training.micro_batch_size, config.model.context_length
+    micro_batch_size, context_length = config.training.micro_batch_size, config.model.context_length
     indices = select_evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
     loss_sums = []
     for index in indices:
-        blocks = np.arange(index * size, min((index + 1) * size, fixed_tokens // length))
-        batch = read_blocks(cache.train, blocks, context_length=length, device=runtime.device)
+        sequence_indices = np.arange(
+            index * micro_batch_size, min((index + 1) * micro_batch_size, fixed_tokens // context_length)
+        )
+        batch = read_blocks(cache.train, sequence_indices, context_length=context_length, device=runtime.device)
         with runtime.autocast():
             loss_sums.append(float(model.loss_sum(batch.tokens, batch.targets)))
     num_targets = int(rows["num_targets"][indices].sum())
@@ -90,7 +95,7 @@ def _recompute_training_sample_loss(
     rows = [row for row in read_run(run_dir).of_kind("training_sample") if row["update"] == update]
     if not rows or evaluation.sampled_train_tokens is None:
         return None
-    eager = replace(runtime, compile_mode=None)
-    validator = Validator(cache, evaluation, context_length=model.config.context_length, runtime=eager)
+    eager_runtime = replace(runtime, compile_mode=None)
+    validator = Validator(cache, evaluation, context_length=model.config.context_length, runtime=eager_runtime)
     result = validator.evaluate_training_sample(model)
     return f"{result.num_targets} targets of the training sample", result.loss, rows[-1]["loss"]

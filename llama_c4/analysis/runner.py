@@ -1,4 +1,9 @@
-"""Implementation of `llama-c4 analyse`. Results are written to the run's `dynamics/analysis` folder."""
+"""Implementation of `llama-c4 analyse`. Results are written to the run's `dynamics/analysis` folder.
+
+A study is one kind of analysis of one checkpoint: curvature, the Hessian's alignment with gradient noise, or the loss
+along the next update (a line probe). Curvature and line probes are measured on a fixed sample of training sequences
+(the probe set).
+"""
 
 from __future__ import annotations
 
@@ -51,10 +56,11 @@ def run_analysis(
 
     Args:
         path: A run folder, an epoch checkpoint or a checkpoint file.
+        settings: The `analysis.*` settings.
         overrides: Overrides of runtime.*, data.cache_dir and dynamics.hessian.
         at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
-        worker: Index of a packed worker (simulated decentralized training). None selects the workers' mean, or the only
-            model of an ordinary run.
+        worker: In simulated decentralized training, the index of the model replica to analyze. None selects the
+            workers' mean, or the only model of an ordinary run.
 
     Returns:
         0, even if other processes are still working.
@@ -95,9 +101,14 @@ class Analysis:
 
     Attributes:
         checkpoint: Path of the checkpoint that was loaded.
+        model: Holds the checkpoint's weights.
+        hessian: Method for Hessian-vector products: exact or finite differences.
+        studies: The studies to run.
         metadata: Leading fields of every result record.
         folder: Output folder.
         heading: Human-readable description of the checkpoint.
+        check_recorded_loss: Recomputes a loss that training recorded and returns a comparison, or None if there is no
+            such loss.
     """
 
     checkpoint: Path
@@ -120,9 +131,8 @@ def open_analysis(
 ) -> Analysis:
     """Load a checkpoint and build its studies.
 
-    Args:
-        path: See `run_analysis`.
-        local_overrides: Extra overrides that apply only on this machine, when it plans work that will run on a cluster.
+    `path`, `settings`, `overrides` and `worker` are as in `run_analysis`. `local_overrides` are extra overrides that
+    apply only on this machine, when it plans work that will run on a cluster.
 
     Raises:
         UserError: See `run_analysis`.
@@ -141,7 +151,7 @@ def open_analysis(
         precision="float32" if training_runtime.precision == "bfloat16" else training_runtime.precision,
     )
     cache = open_trained_cache(config, header.cache_identity, checkpoint=stored.path)
-    model = build_run_model(config, training_runtime)  # a forced attention kernel may require bfloat16
+    model = build_run_model(config, training_runtime)  # an explicitly selected attention kernel may require bfloat16
     model.load_state_dict(dict(analyzed.weights))
     inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker)
 
@@ -227,19 +237,19 @@ def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
     if inputs.settings.probe_set is not None:
         return _load_saved_probe_set(inputs, inputs.settings.probe_set)
     config, settings, cache = inputs.config, inputs.settings, inputs.cache
-    length = config.model.context_length
-    trained_blocks = min(build_run_plan(config).total_blocks, cache.train.num_blocks(length))
+    context_length = config.model.context_length
+    num_trained = min(build_run_plan(config).total_blocks, cache.train.num_blocks(context_length))
     if config.data.fixed_tokens is not None:
-        trained_blocks = config.data.fixed_tokens // length
-    num_sequences = min(settings.probe_sequences, trained_blocks)
+        num_trained = config.data.fixed_tokens // context_length
+    num_sequences = min(settings.probe_sequences, num_trained)
     if num_sequences < settings.probe_sequences:
-        logger.info(f"the run was trained on only {trained_blocks} sequences; using all of them as the probe set")
+        logger.info(f"the run was trained on only {num_trained} sequences; using all of them as the probe set")
     return spread_set(
         cache.train,
-        num_blocks=trained_blocks,
+        num_blocks=num_trained,
         wanted=num_sequences,
         batch_size=min(settings.batch_size or num_sequences, max(1, num_sequences // MIN_PROBE_BATCHES)),
-        context_length=length,
+        context_length=context_length,
         device=inputs.runtime.device,
     )
 
@@ -296,7 +306,7 @@ STUDY_BUILDERS: dict[str, Callable[[_StudyInputs], list[Study]]] = {
 }
 """Study builder for each name in `analysis.measures`. All studies are built and validated before the first starts."""
 MIN_PROBE_BATCHES = 8
-"""Minimum number of batches in a probe set, for the split-half errors and the gradient noise scale."""
+"""Minimum number of batches in a probe set, needed to estimate sampling errors and the gradient noise scale."""
 
 
 def format_result(study: Study, result_path: Path | None) -> str:
@@ -310,8 +320,8 @@ def format_result(study: Study, result_path: Path | None) -> str:
 def format_groups(record: Mapping[str, Any]) -> list[str]:
     """Format one line per key group (`GROUP/name`), with standard errors where available.
 
-    Residuals and per-block asymmetries appear only in the file; `is_converged` summarizes them. Of the per-block line
-    probe results, only the loss change is shown.
+    Convergence diagnostics (residuals and per-layer asymmetries) appear only in the file; `is_converged` summarizes
+    them. Of the per-layer line probe results, only the loss change is shown.
     """
     groups = dict.fromkeys(key.partition("/")[0] for key in record if "/" in key)
     return [f"{group}: {', '.join(_format_group(record, group))}" for group in groups]

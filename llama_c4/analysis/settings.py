@@ -17,9 +17,10 @@ class AnalysisConfig:
     """Settings of `llama-c4 analyse`. They are not part of a run's config or identity."""
 
     measures: tuple[Literal["curvature", "alignment", "line"], ...] = observation(min_length=1)
-    """Studies to run. curvature: extreme eigenvalues, sharpness, spectral density and noise scale on a probe set.
-    alignment: Hessian quadratic forms of gradient noise, random directions and consensus errors over a whole epoch.
-    line: the loss along the next update, for the whole model and for each layer.
+    """Analyses to run. curvature: extreme Hessian eigenvalues, sharpness, spectral density and gradient noise scale on
+    a fixed sample of training sequences (the probe set). alignment: curvature along gradient noise, random directions
+    and workers' deviations from their mean, over a whole epoch. line: the loss along the next update, for the whole
+    model and for each layer.
     """
     seed: Seed = observation()
     """Seed for random directions and batch sampling."""
@@ -38,13 +39,15 @@ class AnalysisConfig:
     tolerance: float = observation(gt=0, lt=1)
     """Curvature: Lanczos tolerance for each eigenvalue's residual, relative to the largest eigenvalue."""
     max_products: int = observation(gt=1)
-    """Curvature: maximum Hessian-vector products per eigenvalue search. Each stores a model-sized vector."""
+    """Curvature: maximum Hessian-vector products per Lanczos run. Each stores a model-sized vector."""
     density_samples: int = observation(gt=0)
     """Curvature: random vectors for the spectral density and the trace. A standard error needs at least two."""
     density_steps: int = observation(gt=1)
     """Curvature: Lanczos steps per random vector."""
     epochs: tuple[Literal["seen", "unseen"], ...] = observation(min_length=1)
-    """Alignment: data to use. seen: the first virtual epoch. unseen: equally many tokens after the training data."""
+    """Alignment: data to use. seen: the first training epoch. unseen: the same number of tokens, from the part of the
+    corpus that the run never trained on.
+    """
     updates: int | None = observation(gt=0)
     """Alignment: use only this many updates of the epoch; null uses all."""
     noise_samples: int = observation(gt=0)
@@ -52,7 +55,7 @@ class AnalysisConfig:
     random_samples: int = observation(gt=0)
     """Alignment: number of Rademacher (±1) directions, used as the baseline."""
     consensus: bool = observation()
-    """Alignment: also measure each packed worker's deviation from the workers' mean."""
+    """Alignment: in simulated decentralized training, also measure each worker's deviation from the workers' mean."""
     directions_at_once: int = observation(gt=0)
     """Alignment: directions per pass over the epoch, each a model-sized vector. A pass is also the unit of work that is
     distributed over processes.
@@ -67,7 +70,7 @@ ANALYSIS_GROUP = AuxiliaryGroup(
 )
 
 ANALYSIS_KEYS = ("runtime.", "data.cache_dir", "dynamics.hessian")
-"""Prefixes of the run settings that an analysis may override."""
+"""Prefixes of the run's own config keys that an analysis may override, in addition to `analysis.*`."""
 
 UpdateSelection = tuple[int, ...] | Literal["all"] | None
 """Updates whose checkpoints are analyzed. None selects the latest checkpoint."""

@@ -1,7 +1,8 @@
 """Split an analysis into work units for cluster jobs.
 
-Each unit is a function call with JSON arguments that loads its own checkpoint. Job folders store the names and
-arguments of `measure_part` and `state_result`, so these must not be renamed. In both, `state` means a checkpoint.
+A study is one analysis of one checkpoint, and its work units are called parts. Each unit is a function call with JSON
+arguments that loads its own checkpoint. Submitted jobs store the names and arguments of `measure_part` and
+`state_result`, so these must not be renamed. In their names and arguments, `state` means a checkpoint.
 """
 
 from __future__ import annotations

@@ -26,11 +26,11 @@ class Threshold:
 
     Attributes:
         lr: Learning rate of the last update before the checkpoint, or of the first update at initialization.
-        scale: S from `compute_stability_scale`, [D]; None if there is no optimizer state or no known stability
-            threshold.
+        scale: Diagonal of the matrix S for which training is unstable if the top eigenvalue of S H S exceeds 1, with H
+            the Hessian. None if there is no optimizer state or no known stability threshold.
         ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
         preconditioner: Scalar or per-element factor for the preconditioned sharpness (see
-            `optim.stability_threshold.preconditioner`); None if it is unavailable.
+            `compute_preconditioner_factor`); None if it is unavailable.
     """
 
     lr: float
@@ -45,10 +45,12 @@ def build_threshold(
     """Rebuild the optimizer from a checkpoint and compute its stability threshold.
 
     Args:
-        optimizer_state: None for the mean of packed workers (simulated decentralized training), which has no optimizer
+        config: The run's config.
+        model: Holds the checkpoint's weights.
+        optimizer_state: None for the mean of the workers in simulated decentralized training, which has no optimizer
             state.
         update: Number of completed updates.
-        worker: Packed worker whose optimizer settings to use.
+        worker: In such a run, the worker whose optimizer settings to use.
     """
     plan, optim = build_run_plan(config), config.optim
     if optimizer_state is not None and isinstance(config.topology, PackedConfig):

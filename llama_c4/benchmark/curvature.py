@@ -51,6 +51,7 @@ def _build_objective(options: argparse.Namespace, *backend_overrides: str) -> Ob
 
 
 def _write_reference(options: argparse.Namespace, path: Path, turns: Turns) -> Result:
+    """Save the float64 HVP that each candidate's error is measured against."""
     objective = _build_objective(options, *REFERENCE_BACKENDS, "runtime.precision=float64")
     torch.save(DoubleBackward(objective)(random_direction(objective, 0)), path)
     return {}
@@ -84,8 +85,9 @@ def _build_eigenthings_hvp(options: argparse.Namespace, stack: ExitStack) -> Tim
     return partial(operator.matvec, random_direction(objective, 0))
 
 
-def _plain_gate(joint: Tensor) -> Tensor:
-    gate, up = joint.chunk(2, dim=-1)
+def _plain_gate(gate_up: Tensor) -> Tensor:
+    """Compute SwiGLU with SiLU written as x · sigmoid(x)."""
+    gate, up = gate_up.chunk(2, dim=-1)
     return gate * torch.sigmoid(gate) * up
 
 
@@ -130,6 +132,7 @@ CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], TimedFunction]] 
 
 
 def _measure(name: str, options: argparse.Namespace, reference: Path, turns: Turns) -> Result:
+    """Time one candidate and measure its error. `turns` blocks until it may run its next round."""
     with ExitStack() as stack:
         compute = CANDIDATES[name](options, stack)
 

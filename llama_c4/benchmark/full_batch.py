@@ -31,12 +31,12 @@ BASELINE_NAME = "forward-backward"
 
 
 def measure(options: argparse.Namespace) -> dict[str, Result]:
-    """Measure each candidate's CPU seconds per micro-batch, and for adding one gradient to its accumulator.
+    """Measure each candidate's CPU time per micro-batch, and its CPU time to add one gradient to the accumulator.
 
     Each candidate has its own model with the same weights, and gets the same micro-batches.
     """
-    targets = (options.warmup + options.rounds) * options.micro_batch_size * options.context_length
-    overrides = ("trainer=full_batch", f"data.fixed_tokens={targets}")
+    num_tokens = (options.warmup + options.rounds) * options.micro_batch_size * options.context_length
+    overrides = ("trainer=full_batch", f"data.fixed_tokens={num_tokens}")
     config, runtime = set_up_cpu_run(options, *overrides)
     model = build_run_model(config, runtime)
 
@@ -100,10 +100,10 @@ def main(args: Sequence[str] | None = None) -> None:
     parser.add_argument("--accumulators", type=_parse_accumulators, default=list(ACCUMULATORS), metavar="NAME,…")
     options = parser.parse_args(args)
     results = measure(options)
-    plain = results[BASELINE_NAME]["seconds"]
+    baseline_seconds = results[BASELINE_NAME]["seconds"]
     columns = {
         "s/micro-batch": lambda row: f"{median(row['seconds']):.3f}",
-        "overhead": lambda row: f"{100 * (median_ratio(row['seconds'], plain) - 1):.1f}%",
+        "overhead": lambda row: f"{100 * (median_ratio(row['seconds'], baseline_seconds) - 1):.1f}%",
         "ms to add": lambda row: f"{1000 * row['adding']:.1f}" if row["adding"] else "",
     }
     print_report("full_batch", options, columns, results)

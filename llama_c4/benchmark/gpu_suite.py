@@ -5,7 +5,7 @@
 The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. It
 spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
 random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
-Results are saved after every step: training runs in the records file, and the output of other commands in text files. A
+Results are saved after every step: training runs in the --records file, and other commands' output in text files. A
 Markdown summary for the docs is updated at the same time.
 
 `--trial` is a smoke test with a tiny model on the CPU. It skips tuning, and its numbers are meaningless.
@@ -111,7 +111,7 @@ class Goal:
 
 
 def _build_throughput_getter(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
-    """Build a getter for a run's throughput in targets per second, or relative to a baseline run."""
+    """Build a getter for a run's throughput in tokens per second, or relative to a baseline run."""
     return lambda results: (
         results[run]["targets_per_second"] / (results[baseline]["targets_per_second"] if baseline else 1)
     )
@@ -157,7 +157,7 @@ GOALS = (
         True,
         published=854e3,
     ),
-    # This run is host-bound. The published value is for updates without gradient accumulation.
+    # This run is host-bound. The value that tiny-llm published is for updates without gradient accumulation.
     Goal(
         "20m, 11 × (4 × 512), no CUDA graph: targets/s",
         _build_throughput_getter("accumulation"),
@@ -179,9 +179,9 @@ def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
     """
     settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUN_OVERRIDES[run]}
     if is_trial:
-        targets = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
-        batch = {"training.batch_tokens": int(settings["training.batch_tokens"]) // targets * 16}
-        settings |= {"model": "tiny", "model.context_length": 16, "training.micro_batch_size": 1, **batch}
+        micro_batch_tokens = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
+        batch_override = {"training.batch_tokens": int(settings["training.batch_tokens"]) // micro_batch_tokens * 16}
+        settings |= {"model": "tiny", "model.context_length": 16, "training.micro_batch_size": 1, **batch_override}
         settings |= {"runtime": "cpu", "runtime.threads": 1, "runtime.cuda_graph": "false"}
     return [f"{key}={value}" for key, value in settings.items()]
 
@@ -191,7 +191,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
 
     Args:
         names: Steps to run, from `SUITE_STEPS`.
-        records: File to append the results to. The page is written to a new folder next to it.
+        records: File to append the results to. The Markdown summary is written to a new folder next to it.
         budget_minutes: Total time limit. Steps that would start after it are recorded as timed out.
         is_trial: Use a tiny model on the CPU.
 
@@ -209,17 +209,19 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     results: dict[str, Result] = {}
     for name in names:
         protocol = TRIAL_PROTOCOL if is_trial else FULL_PROTOCOL
-        remaining = deadline - time.monotonic()
+        remaining_seconds = deadline - time.monotonic()
         if name != "tuner":  # the tuner uses all remaining time
-            remaining = min(protocol.limit_seconds, remaining)
-        if remaining <= 0:
+            remaining_seconds = min(protocol.limit_seconds, remaining_seconds)
+        if remaining_seconds <= 0:
             results[name] = {"status": "time_out", "reason": f"the budget of {budget_minutes:g} minutes is used up"}
         elif name in COMMANDS:
-            results[name] = _run_command(name, output_dir / f"{name}.txt", is_trial=is_trial, limit_seconds=remaining)
+            results[name] = _run_command(
+                name, output_dir / f"{name}.txt", is_trial=is_trial, limit_seconds=remaining_seconds
+            )
         else:
             overrides = build_run_overrides(name, is_trial=is_trial)
             run = MeasuredRun(compose_config(overrides))
-            result = measure_runs({name: run}, replace(protocol, limit_seconds=remaining))[name]
+            result = measure_runs({name: run}, replace(protocol, limit_seconds=remaining_seconds))[name]
             append_json_line(records, {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result})
             results[name] = result
         result = results[name]
@@ -275,7 +277,7 @@ def _format_machine(environment: Mapping[str, Any]) -> str:
 
 
 def main() -> None:
-    """Run the suite and print the page."""
+    """Run the suite and print the Markdown summary."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--runs", nargs="+", choices=SUITE_STEPS, default=SUITE_STEPS, metavar="RUN", help=", ".join(SUITE_STEPS)

@@ -1,14 +1,14 @@
 """Benchmark data loading against other libraries, with the same tokens on the same machine.
 
-Prepares a cache of 97,656 blocks (sequences) of 1,024 tokens (200 MB), and the same tokens in each other loader's
-format. Every loader yields shuffled epochs of int64 batches of 32 blocks. Each epoch runs in a new process with one
-torch thread, and the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed
-first epoch checks that each loader yields every sequence exactly once, and warms the page cache.
+Prepares a cache of 97,656 sequences of 1,024 tokens (200 MB), and the same tokens in each other loader's format. Every
+loader yields shuffled epochs of int64 batches of 32 sequences. Each epoch runs in a new process with one torch thread,
+and the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed first epoch
+checks that each loader yields every sequence exactly once, and warms the page cache.
 
 The table shows millions of tokens per second of CPU time (of the whole process tree, which is insensitive to other
 load) and of wall time, as medians over the rounds. "our speedup" compares the first candidate (llama_c4 by default)
 with each loader, as the median of the per-round ratios. Our loader yields inputs and targets; the others yield only
-blocks.
+inputs.
 
     python -m llama_c4.benchmark.loading --litdata-python litdata-env/bin/python
 
@@ -51,13 +51,13 @@ SEED = 42
 @final
 @dataclass(frozen=True)
 class Blocks:
-    """The benchmark dataset.
+    """The benchmark dataset: equal-length token sequences ("blocks").
 
     Attributes:
         folder: Contains the data in each loader's format: `cache`, `tokens.bin`, `arrow`, `litdata`.
-        rows: Blocks per epoch.
-        context_length: Tokens per block, T.
-        batch_size: Blocks per batch.
+        rows: Sequences per epoch.
+        context_length: Tokens per sequence, T.
+        batch_size: Sequences per batch.
     """
 
     folder: Path
@@ -67,7 +67,7 @@ class Blocks:
 
     @property
     def tokens(self) -> np.ndarray:
-        """All blocks as a memory-mapped array, uint16 [rows, T]."""
+        """All sequences as a memory-mapped array, uint16 [rows, T]."""
         return np.memmap(self.folder / "tokens.bin", dtype="<u2", mode="r").reshape(self.rows, self.context_length)
 
     @property
@@ -82,12 +82,14 @@ class Blocks:
 
 def write_tokens(blocks: Blocks, *, shard_tokens: int) -> None:
     """Prepare a token cache, and copy its tokens to a flat file for the other loaders."""
-    size = blocks.rows * blocks.context_length
+    num_tokens = blocks.rows * blocks.context_length
     overrides = [f"data.cache_dir={blocks.folder / 'cache'}", f"data.shard_tokens={shard_tokens}"]
-    config = compose_config(["data=markov", *overrides, f"data.train_tokens={size + 1}", "data.validation_tokens=2"])
+    config = compose_config(
+        ["data=markov", *overrides, f"data.train_tokens={num_tokens + 1}", "data.validation_tokens=2"]
+    )
     vocab_size = config.model.vocab_size
     cache = prepare(config.data, vocab_size=vocab_size, context_length=1, train_tokens_needed=None, progress=False)
-    cache.train.read(0, size).astype("<u2", copy=False).tofile(blocks.folder / "tokens.bin")
+    cache.train.read(0, num_tokens).astype("<u2", copy=False).tofile(blocks.folder / "tokens.bin")
 
 
 def _iter_llama_c4(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
@@ -231,20 +233,20 @@ def _verify_loader(name: str, packages: str, blocks: Blocks, turns: Turns) -> Re
 
 
 def compute_checksums(batches: Iterator[Tensor]) -> list[int]:
-    """Compute order-independent checksums: the token count, the sum of token IDs and the sum of squared block sums."""
+    """Compute order-independent checksums: token count, sum of token IDs, and sum of squared per-sequence sums."""
     totals = np.zeros(3, np.int64)
     for batch in batches:
-        rows = batch.sum(dim=1)
-        totals += [batch.numel(), int(rows.sum()), int((rows**2).sum())]
+        sequence_sums = batch.sum(dim=1)
+        totals += [batch.numel(), int(sequence_sums.sum()), int((sequence_sums**2).sum())]
     return totals.tolist()
 
 
 def _time_epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
     loader = _import_loader(name, packages)
-    start, cpu_start, tokens, first_batch_seconds = time.perf_counter(), cpu_seconds(), 0, 0.0
+    start, cpu_start, num_tokens, first_batch_seconds = time.perf_counter(), cpu_seconds(), 0, 0.0
     for batch in loader.epoch(blocks):
         first_batch_seconds = first_batch_seconds or time.perf_counter() - start
-        tokens += batch.numel()
+        num_tokens += batch.numel()
     return {
         "seconds": time.perf_counter() - start,
         "cpu_seconds": cpu_seconds() - cpu_start,

@@ -1,6 +1,6 @@
 """Benchmark the tied output head's cross-entropy and gradients in bfloat16 against other libraries' kernels.
 
-Hidden states and weights are float32 and are cast to bfloat16 on the fly, as in mixed-precision training. The
+Hidden states (one row per token) and weights are float32, cast to bfloat16 as in mixed-precision training. The
 candidates' forward and backward passes are interleaved in one process. `error` compares the gradients on the first rows
 with a float64 reference.
 
@@ -27,11 +27,11 @@ from llama_c4.profiling.cli import build_benchmark_parser, print_report
 from llama_c4.profiling.interleave import Result, run_interleaved_in_process
 
 COMPARED_ROWS = CHUNK_ROWS["cuda"] + 1024
-"""Rows used for the error: one full chunk, which the compiled kernel needs, plus a remainder. The float64 logits of all
-rows would not fit on a GPU.
+"""Rows (tokens) used for the error: one full chunk of the chunked loss, which its compiled kernel needs, plus a
+remainder. The float64 logits of all rows would not fit on a GPU.
 """
 HeadLoss = Callable[[Tensor, Tensor, Tensor], Tensor]
-"""(Hidden states [rows, C], weight [V, C], labels [rows]) → summed cross-entropy, []."""
+"""(Hidden states [rows, hidden], weight [vocabulary, hidden], labels [rows]) → summed cross-entropy, a scalar."""
 
 
 def _our_loss(hidden: Tensor, weight: Tensor, labels: Tensor, *, impl: LossImpl) -> Tensor:
@@ -94,8 +94,8 @@ class Head:
 
     def gradients(self, loss: HeadLoss, rows: int | None = None) -> tuple[Tensor, Tensor]:
         """Compute the gradients of the hidden states and the weight, on the first `rows` rows (default: all)."""
-        total = loss(self.hidden[:rows], self.weight, self.labels[:rows])
-        hidden_grad, weight_grad = torch.autograd.grad(total, [self.hidden, self.weight])
+        loss_sum = loss(self.hidden[:rows], self.weight, self.labels[:rows])
+        hidden_grad, weight_grad = torch.autograd.grad(loss_sum, [self.hidden, self.weight])
         return hidden_grad, weight_grad
 
     def error(self, loss: HeadLoss) -> float:

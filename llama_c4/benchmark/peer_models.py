@@ -1,7 +1,7 @@
 """Baseline implementations of the same Llama, loaded from a folder in the Hugging Face format.
 
-Each function returns a module and its mean-loss function of (tokens, targets), both [B, T]. They use nothing from
-llama_c4 except the config.
+Each function returns a module and its mean-loss function. Tokens and targets are [batch, length]. The models use
+nothing from llama_c4 except the config.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from llama_c4.config.schema import LlamaConfig
 
 Loss = Callable[[Tensor, Tensor], Tensor]
-"""(tokens, targets) → mean loss, []."""
+"""(tokens, targets) → mean loss, a scalar."""
 
 
 def plain_torch(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
@@ -71,16 +71,16 @@ def litgpt(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
 
 
 class PlainLlama(nn.Module):
-    """Llama with a tied output head, [B, T] → [B, T, V]."""
+    """Llama with a tied output head, [batch, length] → [batch, length, vocabulary]."""
 
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__()
         self.embed_tokens = nn.Embedding(config.vocab_size, config.hidden_size)
         self.layers = nn.ModuleList(PlainLayer(config) for _ in range(config.num_layers))
         self.norm = nn.RMSNorm(config.hidden_size, eps=config.norm_eps)
-        size = config.hidden_size // config.num_heads
+        head_size = config.hidden_size // config.num_heads
         angles = torch.outer(
-            torch.arange(config.context_length), config.rope_theta ** -(torch.arange(0, size, 2) / size)
+            torch.arange(config.context_length), config.rope_theta ** -(torch.arange(0, head_size, 2) / head_size)
         )
         self.register_buffer("cos", torch.cat((angles, angles), dim=-1).cos(), persistent=False)
         self.register_buffer("sin", torch.cat((angles, angles), dim=-1).sin(), persistent=False)
@@ -97,17 +97,17 @@ class PlainLayer(nn.Module):
 
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__()
-        c, f = config.hidden_size, config.intermediate_size
+        dim, ffn_dim = config.hidden_size, config.intermediate_size
         self.num_heads = config.num_heads
-        self.input_layernorm, self.post_attention_layernorm = (nn.RMSNorm(c, eps=config.norm_eps) for _ in range(2))
-        self.q_proj, self.k_proj, self.v_proj, self.o_proj = (nn.Linear(c, c, bias=False) for _ in range(4))
-        self.gate_proj, self.up_proj = nn.Linear(c, f, bias=False), nn.Linear(c, f, bias=False)
-        self.down_proj = nn.Linear(f, c, bias=False)
+        self.input_layernorm, self.post_attention_layernorm = (nn.RMSNorm(dim, eps=config.norm_eps) for _ in range(2))
+        self.q_proj, self.k_proj, self.v_proj, self.o_proj = (nn.Linear(dim, dim, bias=False) for _ in range(4))
+        self.gate_proj, self.up_proj = nn.Linear(dim, ffn_dim, bias=False), nn.Linear(dim, ffn_dim, bias=False)
+        self.down_proj = nn.Linear(ffn_dim, dim, bias=False)
 
     def forward(self, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         normed = self.input_layernorm(x)
         q, k, v = (
-            projection(normed).unflatten(-1, (self.num_heads, -1)).transpose(1, 2)  # [B, H, T, K]
+            projection(normed).unflatten(-1, (self.num_heads, -1)).transpose(1, 2)  # [B, heads, T, head size]
             for projection in (self.q_proj, self.k_proj, self.v_proj)
         )
         q, k = (heads * cos + _rotate_half(heads) * sin for heads in (q, k))

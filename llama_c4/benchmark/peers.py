@@ -1,6 +1,6 @@
 """Benchmark a training update or an evaluation pass against other libraries, with the same weights and tokens.
 
-The candidates run interleaved in separate processes, one pass per turn (see `profiling.interleave`). The table shows
+The candidates run in separate processes and take turns, one pass each (see `profiling.interleave`). The table shows
 the median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss, which
 confirms that all candidates did the same work.
 
@@ -145,25 +145,25 @@ def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> 
     config, _ = set_up_cpu_run(options) if peer.has_our_settings else (compose_cpu_config(options), None)
     model, loss_fn = getattr(peer_models, str(peer.model))(config.model, weights)
     loss_fn = torch.compile(loss_fn, dynamic=False) if peer.is_compiled else loss_fn
-    precision = partial(torch.autocast, "cpu", dtype=torch.bfloat16, enabled=options.precision == "bfloat16")
+    autocast = partial(torch.autocast, "cpu", dtype=torch.bfloat16, enabled=options.precision == "bfloat16")
     if options.evaluation:
         model.eval()
 
         def evaluate(batch: Batch) -> float:
-            with torch.no_grad(), precision():
+            with torch.no_grad(), autocast():
                 return float(loss_fn(batch.tokens, batch.targets))
 
         return evaluate
-    optimizer, clip = (
+    optimizer, max_grad_norm = (
         _build_adamw(config.optim, model, fused=True if peer.has_our_settings else None),
         _get_clip_norm(config.optim),
     )
 
     def train(batch: Batch) -> float:
-        with precision():
+        with autocast():
             loss = loss_fn(batch.tokens, batch.targets)
         loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), clip)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), max_grad_norm)
         optimizer.step()
         optimizer.zero_grad()
         return float(loss.detach())
@@ -179,11 +179,11 @@ def _get_clip_norm(optim: OptimConfig) -> float:
 
 def _build_adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
     decayed = [p for p in model.parameters() if p.ndim >= 2]
-    other = [p for p in model.parameters() if p.ndim < 2]
+    not_decayed = [p for p in model.parameters() if p.ndim < 2]
     assert isinstance(optim, AdamWConfig)  # this benchmark never changes the optimizer
     groups: list[dict[str, Any]] = [
         {"params": decayed, "weight_decay": require_scalar(optim.weight_decay)},
-        {"params": other, "weight_decay": 0.0},
+        {"params": not_decayed, "weight_decay": 0.0},
     ]
     betas = (require_scalar(optim.beta1), require_scalar(optim.beta2))
     return torch.optim.AdamW(

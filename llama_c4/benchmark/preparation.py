@@ -100,10 +100,15 @@ def _measure(name: str, options: argparse.Namespace, arrow_dir: Path, turns: Tur
     with tempfile.TemporaryDirectory(dir=arrow_dir.parent) as work_dir:
         work = CANDIDATES[name](options, arrow_dir, Path(work_dir))
         start, cpu_time = time.perf_counter(), cpu_seconds()
-        tokens = work()
+        num_tokens = work()
         seconds, cpu_time = time.perf_counter() - start, cpu_seconds() - cpu_time
-    per_token = cpu_time / tokens if tokens else 0.0
-    return {"tokens": tokens, "cpu_seconds": cpu_time, "seconds": seconds, "cpu_seconds_per_token": per_token}
+    cpu_seconds_per_token = cpu_time / num_tokens if num_tokens else 0.0
+    return {
+        "tokens": num_tokens,
+        "cpu_seconds": cpu_time,
+        "seconds": seconds,
+        "cpu_seconds_per_token": cpu_seconds_per_token,
+    }
 
 
 def main(args: Sequence[str] | None = None) -> None:

@@ -1,7 +1,7 @@
-"""Benchmark the overhead of a recovery checkpoint: micro-steps with no save, an asynchronous save and a blocking save.
+"""Benchmark the overhead of saving a checkpoint during training: no save, an asynchronous save and a blocking save.
 
-The three candidates are interleaved in one process, and differences are computed per round. In each turn, a candidate
-saves once and runs --micro-steps forward and backward passes. Choose enough passes to outlast the asynchronous write;
+The three candidates take turns in one process, and differences are computed per round. In each turn, a candidate saves
+once and runs --micro-steps forward and backward passes. Choose enough passes to outlast the asynchronous write;
 otherwise the wait for the rest of the write counts as checkpoint overhead.
 
     python -m llama_c4.benchmark.rescue --model 20m --micro-steps 4 --rounds 10
@@ -60,11 +60,11 @@ def measure(options: argparse.Namespace, folder: Path) -> dict[str, list[Timings
         progress.advance(options.micro_batch_size)
         start, cpu_start = time.perf_counter(), time.process_time()
         save(progress)
-        blocked = time.perf_counter() - start
+        blocked_seconds = time.perf_counter() - start
         for _ in range(options.micro_steps):
             engine.accumulate(batch, update)
         store.wait()
-        return blocked, time.perf_counter() - start, time.process_time() - cpu_start
+        return blocked_seconds, time.perf_counter() - start, time.process_time() - cpu_start
 
     turns: dict[str, Callable[[], Timings]] = {
         NO_CHECKPOINT: lambda: time_turn(lambda progress: None),

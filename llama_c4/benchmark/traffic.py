@@ -62,10 +62,10 @@ class Speeds:
 
     def seconds(self, name: str, bytes_moved: float, flops: float) -> float:
         """Compute the minimum time of a kernel."""
-        rate = self.products
+        flops_per_second = self.products
         if "attention" in name:
-            rate = self.attention_backward if "backward" in name else self.attention_forward
-        return max(bytes_moved / self.memory, flops / rate)
+            flops_per_second = self.attention_backward if "backward" in name else self.attention_forward
+        return max(bytes_moved / self.memory, flops / flops_per_second)
 
 
 @final
@@ -122,24 +122,24 @@ class Traffic(TorchDispatchMode):
 def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> int:
     """Count the bytes that an ATen operator reads and writes; 0 for a view operator."""
     schema = func._schema
-    named = dict(zip((a.name for a in schema.arguments), args, strict=False)) | kwargs
-    read, written = 0, 0
+    values_by_name = dict(zip((a.name for a in schema.arguments), args, strict=False)) | kwargs
+    bytes_read, bytes_written = 0, 0
     for argument in schema.arguments:
-        tensors = _list_tensors(named.get(argument.name))
+        tensors = _list_tensors(values_by_name.get(argument.name))
         size = sum(map(_count_bytes, tensors))
         is_mutated = argument.alias_info is not None and argument.alias_info.is_write
-        written += is_mutated * size
-        read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITE_OPS) else size
+        bytes_written += is_mutated * size
+        bytes_read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITE_OPS) else size
     input_storages = {tensor.untyped_storage().data_ptr() for tensor in _list_tensors((args, kwargs))}
     new_outputs = [
         tensor for tensor in _list_tensors(output) if tensor.untyped_storage().data_ptr() not in input_storages
     ]
-    if not new_outputs and not written:
+    if not new_outputs and not bytes_written:
         return 0
-    written += sum(map(_count_bytes, new_outputs))
+    bytes_written += sum(map(_count_bytes, new_outputs))
     if schema.name in GATHER_OPS:
-        read -= max(0, _count_bytes(args[0]) - written)
-    return read + written
+        bytes_read -= max(0, _count_bytes(args[0]) - bytes_written)
+    return bytes_read + bytes_written
 
 
 def _list_tensors(tree: Any) -> list[Tensor]:
@@ -153,12 +153,12 @@ def _count_bytes(tensor: Tensor) -> int:
 
 def _count_flops(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> float:
     """Count the matmul FLOPs of an operator. For causal attention, only the unmasked half counts."""
-    count = flop_registry.get(func.overloadpacket)
-    if count is None:
+    count_flops = flop_registry.get(func.overloadpacket)
+    if count_flops is None:
         return 0
     names = [argument.name for argument in func._schema.arguments]
     is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal", False)
-    return count(*args, **kwargs, out_val=output) / (2 if is_causal else 1)
+    return count_flops(*args, **kwargs, out_val=output) / (2 if is_causal else 1)
 
 
 @contextmanager

@@ -42,7 +42,7 @@ class FiniteDifferences:
     Args:
         objective: Loss to differentiate. It must use the float32 or float64 master weights, not a half-precision copy.
         relative_step: r; defaults to RELATIVE_STEP. A value outside [MIN_STEP, MAX_STEP] issues a RuntimeWarning.
-        order: 2 for Δ(ε), 4 for Richardson extrapolation.
+        order: Order of accuracy: 2 for the central difference Δ(ε), 4 for Richardson extrapolation.
         floor_rms: Lower bound on a tensor's RMS when choosing ε, since an all-zero tensor would make ε zero. The
             default is 1/20 of the usual initial standard deviation of 0.02, so it does not affect other tensors.
     """
@@ -87,8 +87,8 @@ class FiniteDifferences:
 
     def _resolve_relative_step(self) -> float:
         # Autocast is only known when the product is computed, so the constructor cannot check the step.
-        autocast = torch.is_autocast_enabled(self.device.type) and self.dtype == torch.float32
-        dtype = torch.get_autocast_dtype(self.device.type) if autocast else self.dtype
+        uses_autocast = torch.is_autocast_enabled(self.device.type) and self.dtype == torch.float32
+        dtype = torch.get_autocast_dtype(self.device.type) if uses_autocast else self.dtype
         step = self._relative_step
         if step is None:
             return RELATIVE_STEP[self._order][dtype]
@@ -104,9 +104,9 @@ class FiniteDifferences:
 
     def _central_difference(self, vector: Tensor, step: float) -> Tensor:
         """Compute Δ(ε), [D] float64."""
-        with self._objective.moving() as move:
+        with self._objective.moving() as move:  # move(v, ε) sets the weights to θ + εv
             move(vector, step)
-            difference = self._objective.wide_gradient()
+            difference = self._objective.wide_gradient()  # float64
             move(vector, -step)
             difference -= self._objective.wide_gradient()
         return difference.div_(2 * step)

@@ -105,8 +105,8 @@ def by_kind(layout: FlatLayout) -> Partition:
 def _group_tensors(layout: FlatLayout, get_block_name: Callable[[list[str]], str]) -> Partition:
     blocks: dict[str, tuple[str, ...]] = {}
     for name in layout.slices:
-        block = get_block_name(name.split("."))
-        blocks[block] = (*blocks.get(block, ()), name)
+        block_name = get_block_name(name.split("."))
+        blocks[block_name] = (*blocks.get(block_name, ()), name)
     return blocks
 
 

@@ -5,7 +5,7 @@ closed form, Λ a = p·a - p (p'a), because a double backward pass through the l
 tensors. G is the Hessian without the network's own curvature. It is positive semi-definite and equals the Fisher matrix
 of the model's predictive distribution (Martens 2020, arXiv 1412.1193).
 
-Notation: V = vocabulary size, D = number of parameters, w = number of targets (predicted tokens).
+Notation: z = logits, T = sequence length, V = vocabulary size, D = number of parameters, w = tokens in the loss.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class GaussNewton:
             cotangent = weighted - probabilities * weighted.sum(dim=-1, keepdim=True)
             mask = (batch.targets != IGNORE_INDEX).unsqueeze(-1)
             products = torch.autograd.grad(logits, objective.parameters, cotangent * mask, materialize_grads=True)
-            objective.add(total, products, over=objective.probe_set.num_targets)
+            objective.add(total, products, over=objective.probe_set.num_targets)  # total += products / w
         return total.to(self.dtype)
 
     @torch.no_grad()

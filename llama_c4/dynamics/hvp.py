@@ -2,8 +2,8 @@
 
 The gradient's autograd graph is built once per batch and reused for any number of directions. Only the graph is needed,
 so the linear layers skip computing the values of their weight gradients (see `model.double_backward.linear`). The model
-must support second derivatives: wrap the call in `twice_differentiable`. Batches are weighted by their number of
-targets (predicted tokens).
+must support second derivatives: wrap the call in `twice_differentiable`. The loss is averaged over a fixed set of
+batches (the probe set), each weighted by its number of tokens (`num_targets`).
 
 Notation: D = number of parameters.
 """
@@ -40,7 +40,7 @@ class DoubleBackward:
 
     @contextmanager
     def graphs_kept(self) -> Iterator[None]:
-        """Cache the gradient graphs of all batches. The weights must not change meanwhile, or torch raises an error.
+        """Cache the gradient graphs of all batches. Changing the weights meanwhile makes torch raise an error.
 
         Memory: one gradient graph per batch of the probe set.
         """
@@ -57,7 +57,7 @@ class DoubleBackward:
         total = objective.zeros(self.dtype if len(objective.probe_set.batches) == 1 else torch.float64)
         for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
             hvps = self._backward(gradients, vector, retain_graph=bool(self._cached_graphs))
-            objective.add(total, hvps, over=objective.probe_set.num_targets)
+            objective.add(total, hvps, over=objective.probe_set.num_targets)  # total += hvps / num_targets
         return total.to(self.dtype)
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:

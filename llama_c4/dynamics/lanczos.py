@@ -70,6 +70,7 @@ class Lanczos:
     """Lanczos iteration that advances one matrix-vector product at a time and can be checkpointed between steps.
 
     Args:
+        operator: The symmetric operator A.
         start: Nonzero initial vector, [D]; see `start_vector`.
         capacity: Maximum number of steps.
     """
@@ -109,7 +110,7 @@ class Lanczos:
         overlaps = basis @ product
         self._asymmetry = max(self._asymmetry, norm(overlaps[:-2]))
         product -= basis.mT @ overlaps
-        product -= basis.mT @ (basis @ product)  # twice is enough (Parlett)
+        product -= basis.mT @ (basis @ product)  # two orthogonalization passes suffice (Parlett)
         beta = norm(product)
         self._largest = max(self._largest, product_norm)
         if beta <= BREAKDOWN_ULPS * torch.finfo(product.dtype).eps * self._largest:
@@ -148,9 +149,9 @@ class Lanczos:
     def vectors(self, *, top: int, bottom: int) -> list[Tensor]:
         """Return the unit Ritz vectors [D] in the order of `estimate_extremes`: top, then bottom."""
         _, eigenvectors = self._diagonalize()
-        count = self.products
-        indices = [*range(count - 1, max(count - 1 - top, -1), -1), *range(min(bottom, count))]
-        return [self._basis[:count].mT @ eigenvectors[:, index].to(self._basis) for index in indices]
+        num_steps = self.products
+        indices = [*range(num_steps - 1, max(num_steps - 1 - top, -1), -1), *range(min(bottom, num_steps))]
+        return [self._basis[:num_steps].mT @ eigenvectors[:, index].to(self._basis) for index in indices]
 
     def quadrature(self) -> tuple[Tensor, Tensor]:
         """Return the Gauss quadrature nodes θ and weights s_1², each [k] float64.
@@ -228,6 +229,7 @@ def extreme_eigenvalues(
     """Run Lanczos until the extreme eigenvalues converge or `max_products` is reached.
 
     Args:
+        operator: The symmetric operator A.
         top: Number of largest eigenvalues.
         bottom: Number of smallest eigenvalues.
         tolerance: Convergence threshold for each residual, relative to max |θ|. The relative error of a well-separated

@@ -48,10 +48,12 @@ class DiagonalBlock:
 
     Vectors contain only these tensors, [D_B] in layout order, so the other tensors add no zero eigenvalues. By
     eigenvalue interlacing, λ_max of a Hessian block is at most λ_max of the full Hessian. A block-diagonal
-    approximation can have O(1) error (Granziol and Juarev 2026, arXiv 2602.00816), so report block results together
-    with the cross-block share from `estimators.directional_curvature`.
+    approximation can have O(1) error (Granziol and Juarev 2026, arXiv 2602.00816), so also report the fraction of the
+    curvature that comes from off-diagonal blocks (see `estimators.directional_curvature`).
 
     Args:
+        operator: The full operator A.
+        layout: Position of each parameter tensor in a flat vector [D].
         names: Names of the tensors in the block.
     """
 
@@ -81,6 +83,7 @@ class ScaledOperator:
     """S A S for a diagonal matrix S. This is the symmetrized form of S² A and has the same eigenvalues.
 
     Args:
+        operator: A.
         scale: Diagonal of S, [D]. A zero excludes that element.
     """
 

@@ -1,10 +1,10 @@
-"""The objective under study: the mean loss over a probe set (fixed batches), as a function of the weights.
+"""The objective under study: the mean loss over a fixed set of batches (the probe set), as a function of the weights.
 
-L(θ) = (1/w) Σ_i Σ_(targets of batch i) loss, in nats per target (predicted token), where w is `num_targets` over all
-batches. Batches may differ in size; the result is never a mean of batch means. All losses, gradients and Hessians in
-this package come from here, so measurements at different updates use the same tokens.
+L(θ) is the sum of all token losses divided by the number of tokens, in nats per token. Tokens whose target is
+`IGNORE_INDEX` do not count. Batches may differ in size; the result is never a mean of batch means. All losses,
+gradients and Hessians in this package use this objective, so measurements at different updates use the same tokens.
 
-Notation: B = sequences, T = tokens, D = number of parameters, w = number of targets.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class ProbeSet:
 
     @property
     def num_targets(self) -> int:
-        """Total number of non-ignored targets, w."""
+        """Total number of non-ignored targets: the number of tokens in the loss."""
         return sum(batch.num_targets for batch in self.batches)
 
     @cached_property
@@ -90,7 +90,7 @@ class ProbeSet:
 
 @dataclass(frozen=True)
 class SplitHalf:
-    """A statistic with a split-half estimate of its sampling error.
+    """A statistic whose sampling error is estimated from its values on the even and the odd half of the data.
 
     Attributes:
         value: Value on the whole probe set.
@@ -138,12 +138,12 @@ class Objective:
     """
 
     def __init__(self, model: LossModel, probe_set: ProbeSet) -> None:
-        named = dict(model.named_parameters())
-        if len({p.dtype for p in named.values()}) != 1:
+        named_parameters = dict(model.named_parameters())
+        if len({p.dtype for p in named_parameters.values()}) != 1:
             raise ValueError("expected a model with at least one parameter and a single parameter dtype")
         self.model, self.probe_set = model, probe_set
-        self.layout = FlatLayout.from_shapes({name: p.shape for name, p in named.items()})
-        self.parameters: list[nn.Parameter] = list(named.values())
+        self.layout = FlatLayout.from_shapes({name: p.shape for name, p in named_parameters.items()})
+        self.parameters: list[nn.Parameter] = list(named_parameters.values())
         self.size, self.dtype = self.layout.size, self.parameters[0].dtype
         self.device = self.parameters[0].device
 
@@ -153,7 +153,7 @@ class Objective:
 
     @torch.no_grad()
     def loss(self) -> float:
-        """Compute L in nats per target, accumulating over batches in float64."""
+        """Compute L in nats per token, accumulating over batches in float64."""
         sums = (float(self.model.loss_sum(b.tokens, b.targets)) for b in self.probe_set.batches)
         return math.fsum(sums) / self.probe_set.num_targets
 

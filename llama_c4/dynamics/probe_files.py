@@ -1,8 +1,8 @@
-"""Save and load probe sets (fixed batches), so that different runs can be measured on the same tokens.
+"""Save and load probe sets: fixed batches on which loss and curvature are measured.
 
-A safetensors file stores each batch as int32 tensors `tokens.0`, `targets.0`, `tokens.1`, …, with -100 for ignored
-targets. Its metadata holds the name of the set and `ProbeSet.digest` as JSON. Measurement records carry the same
-digest.
+Saving them lets different runs be measured on the same tokens. A safetensors file stores each batch as int32 tensors
+`tokens.0`, `targets.0`, `tokens.1`, …, with -100 for ignored targets. Its metadata holds the set's name and SHA-256
+digest as JSON. Each recorded measurement names the digest of the set that it used.
 """
 
 from __future__ import annotations

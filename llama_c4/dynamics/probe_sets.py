@@ -18,20 +18,22 @@ def spread_set(
     context_length: int,
     device: torch.device,
 ) -> ProbeSet:
-    """Build a probe set from evenly spaced blocks (sequences) of a split.
+    """Build a probe set from evenly spaced sequences of a split.
 
     The selection is deterministic and does not depend on a run's seed or data order.
 
     Args:
-        num_blocks: Select from the first `num_blocks` blocks of the split.
-        wanted: Number of blocks to select, capped at `num_blocks`.
-        batch_size: Blocks per batch. The last batch may be smaller.
-        context_length: Targets (predicted tokens) per block.
+        split: Tokens to read. The data loader calls a sequence a block.
+        num_blocks: Select from the first `num_blocks` sequences of the split.
+        wanted: Number of sequences to select, capped at `num_blocks`.
+        batch_size: Sequences per batch. The last batch may be smaller.
+        context_length: Tokens per sequence.
+        device: Device of the batches.
     """
     indices = select_evenly_spaced_blocks(num_blocks, max_blocks=wanted)
-    count = len(indices)
+    num_selected = len(indices)
     batches = (
         read_blocks(split, indices[first : first + batch_size], context_length=context_length, device=device)
-        for first in range(0, count, batch_size)
+        for first in range(0, num_selected, batch_size)
     )
-    return ProbeSet(f"{split.name}-{count}-of-{num_blocks}x{context_length}", tuple(batches))
+    return ProbeSet(f"{split.name}-{num_selected}-of-{num_blocks}x{context_length}", tuple(batches))

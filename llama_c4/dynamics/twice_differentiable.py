@@ -1,8 +1,8 @@
 """Temporarily switch a model to implementations that support second derivatives.
 
-Fused attention, the chunked cross-entropy and the hand-written backward passes of the norm and the gate support only
-first derivatives. The reference implementations compute the same function of the same weights (see docs/numerics.md)
-with operations that support double backward.
+Fused attention, the chunked cross-entropy and the hand-written backward passes of RMSNorm and SwiGLU support only first
+derivatives. The reference implementations compute the same function of the same weights (see docs/numerics.md) with
+operations that support double backward.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from llama_c4.runtime.seeding import make_generator
 from llama_c4.runtime.torch_modes import full_precision
 
 CHECK_SEQUENCE_LENGTH = 4
-"""Sequence length of the self-check."""
+"""Sequence length of the self-check that `twice_differentiable` runs on entry."""
 
 TOLERANCE = {torch.float32: 1e-3, torch.float64: 1e-9}
 """Relative tolerance of the self-check: well above rounding error, well below the effect of a missing term."""
@@ -38,7 +38,7 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
     derivative is missing a term.
 
     Raises:
-        ValueError: The model holds several packed workers (simulated decentralized training).
+        ValueError: The model holds several replicas (simulated decentralized training).
         RuntimeError: The self-check failed. The original implementations are restored.
     """
     if model.num_workers is not None:
@@ -47,9 +47,10 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
             "worker, or the workers' mean, from their flat parameter buffer (`Arena`)."
         )
     device, dtype = model.output_head.device, model.output_head.dtype
-    backends = build_backend("reference", device=device, dtype=dtype, head_size=0)  # only forced kernels use head_size
+    # head_size matters only if an attention kernel is explicitly selected.
+    backends = build_backend("reference", device=device, dtype=dtype, head_size=0)
     backends = backends._replace(
-        attend=double_backward_attention, gate=lambda joint: double_backward_swiglu(*joint.chunk(2, dim=-1))
+        attend=double_backward_attention, gate=lambda gate_up: double_backward_swiglu(*gate_up.chunk(2, dim=-1))
     )
     originals = [(module, _get_backends(module)) for module in model.modules() if _get_backends(module)]
     original_loss_backend = model.loss_impl
@@ -77,9 +78,9 @@ def _get_backends(module: torch.nn.Module) -> dict[str, object]:
 def _sample_check_batch(model: LanguageModel) -> tuple[Tensor, Tensor]:
     length = min(CHECK_SEQUENCE_LENGTH, model.config.context_length)
     rng = make_generator(0, "check of second derivatives")
-    ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=rng)
-    ids = ids.to(model.output_head.device)
-    return ids[:, :-1], ids[:, 1:]
+    token_ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=rng)
+    token_ids = token_ids.to(model.output_head.device)
+    return token_ids[:, :-1], token_ids[:, 1:]
 
 
 @torch.no_grad()

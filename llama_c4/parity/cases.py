@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 Differences = tuple[float, float, float, float]
-"""Relative errors of the losses, the first gradient, that gradient's worst tensor, and the weight change."""
+"""Relative errors of the losses, the first gradient, that gradient's least accurate tensor, and the weight change."""
 
 TOLERANCES: dict[str, Differences] = {
     "float64": (1e-13, 1e-13, 1e-12, 1e-11),
@@ -27,7 +27,7 @@ PLAIN_OVERRIDES = (
 AUTO_BACKENDS = ("runtime.attention=auto", "runtime.loss=auto", "runtime.optimizer_kernel=auto")
 BFLOAT16 = ("runtime.precision=bfloat16",)
 NUM_SEQUENCES, NUM_UPDATES, NUM_WORKERS = 3, 2, 2
-"""Sequences per update, number of updates and number of packed workers (simulated decentralized training)."""
+"""Sequences per update, number of updates and number of model replicas batched together ("packed workers")."""
 LONGER_RUN = ("training.total_updates=6", "training.epoch_updates=6")
 """Six updates: the first, whose gradient is compared, three more before the CUDA graph is captured, and two replays."""
 MULTI_CHUNK_BATCH = (
@@ -37,7 +37,7 @@ MULTI_CHUNK_BATCH = (
     "training.batch_tokens=16896",
     "training.micro_batch_size=264",
 )
-"""A batch of two full loss chunks on a GPU plus a remainder, since the compiled kernel handles only full chunks."""
+"""A batch of two full chunks of the chunked loss on a GPU, plus a remainder. Only full chunks are compiled."""
 DOCUMENT_OVERRIDES = ("model.document_end=2", "model.vocab_size=256", "model.window_blocks=[1,2]")
 """Several documents per sequence and sliding-window layers, which are the cases that FlexAttention is used for."""
 CUDA_GRAPH_OVERRIDES = ("runtime.cuda_graph=true",)
@@ -50,12 +50,14 @@ class ParityCase:
     """An implementation and its reference: one row of the output table.
 
     Attributes:
+        label: Name of the implementation in the table.
+        reference_label: Name of the reference in the table.
         group: Name under which `--skip` omits the case.
         overrides: Overrides for the implementation under test.
         shared_overrides: Overrides for both the implementation and the reference.
-        kind: `workers` compares packed workers with separate runs, and `transformers` compares the Hugging Face model
-            with ours. `full_size` uses the width, micro-batch size and precision of real training, where Inductor fuses
-            differently.
+        kind: `settings` compares two configs. `workers` compares packed workers with separate runs, and `transformers`
+            compares the Hugging Face model with ours. `full_size` uses the width, micro-batch size and precision of
+            real training, where Inductor fuses differently.
         is_bounded: If False, the differences are reported but not checked.
     """
 
@@ -68,8 +70,8 @@ class ParityCase:
     is_bounded: bool = True
 
 
-def _build_attention_case(name: str, *base: str) -> ParityCase:
-    return ParityCase(f"attention={name}", "reference", "attention", (f"runtime.attention={name}",), base)
+def _build_attention_case(name: str, *shared_overrides: str) -> ParityCase:
+    return ParityCase(f"attention={name}", "reference", "attention", (f"runtime.attention={name}",), shared_overrides)
 
 
 CASES = (

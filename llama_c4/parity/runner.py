@@ -99,7 +99,7 @@ def _get_tolerances(case: ParityCase, reference: Trace) -> Differences:
 
 
 class _CaseTracer:
-    """Runner for the implementation and the reference of each case. Reference traces are cached across cases."""
+    """Trains both sides of each case and returns their traces (losses, gradient, weights). Caches the references."""
 
     def __init__(self, overrides: Sequence[str]) -> None:
         self._overrides = overrides
@@ -107,8 +107,8 @@ class _CaseTracer:
             *([] if any(override.startswith("model=") for override in overrides) else ["model=tiny"]),
             *overrides,
         ]
-        batch = NUM_SEQUENCES * compose_config(user_overrides).model.context_length
-        budget = [f"training.batch_tokens={batch}", f"training.micro_batch_size={NUM_SEQUENCES}"]
+        batch_tokens = NUM_SEQUENCES * compose_config(user_overrides).model.context_length
+        budget = [f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={NUM_SEQUENCES}"]
         budget += [f"training.total_updates={NUM_UPDATES}", f"training.epoch_updates={NUM_UPDATES}"]
         defaults = ["data=markov", "lr_schedule=constant", "lr_schedule.warmup_steps=1", "runtime.precision=float32"]
         self._common = [*budget, *defaults, *user_overrides]
@@ -123,17 +123,19 @@ class _CaseTracer:
         Raises:
             ConfigError: The device is a CPU, where this takes minutes and training does not compile by default.
         """
-        model = [] if any(override.startswith("model=") for override in self._overrides) else ["model=20m"]
+        model_overrides = [] if any(override.startswith("model=") for override in self._overrides) else ["model=20m"]
         if resolve_device_type(self._compose().runtime.device).type != "cuda":
             raise ConfigError("it needs a GPU")
-        config, runtime = set_up_run(compose_config([*model, "data=markov", *self._overrides, "runtime.compile=true"]))
-        size = resolve_micro_batch_size(config)
+        config, runtime = set_up_run(
+            compose_config([*model_overrides, "data=markov", *self._overrides, "runtime.compile=true"])
+        )
+        micro_batch_size = resolve_micro_batch_size(config)
         has_fixed_depth = isinstance(config.model, SpeedrunConfig) or config.model.window_blocks is not None
         return [
-            *model,
+            *model_overrides,
             *([] if has_fixed_depth else ["model.num_layers=2"]),
-            f"training.micro_batch_size={size}",
-            f"training.batch_tokens={size * config.model.context_length}",
+            f"training.micro_batch_size={micro_batch_size}",
+            f"training.batch_tokens={micro_batch_size * config.model.context_length}",
             f"runtime.precision={runtime.precision}",
         ]
 

@@ -3,7 +3,7 @@
 Traces use the real training engine, and the same random tokens for every implementation. Two traces should therefore
 differ only by rounding; a larger difference indicates a bug.
 
-Notation: N = number of workers, D = number of parameters, T = context length.
+Notation: N = number of workers (model replicas; usually 1), D = number of parameters, T = context length.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ class Trace:
     sizes: tuple[int, ...]
 
     def compute_differences(self, other: Trace) -> Differences:
-        """Compute four relative errors against the reference trace `other`, whose values are primed below.
+        """Compute four relative errors against the reference trace `other`, whose values are marked with ' below.
 
-        For the losses: max |l - l'| / l'. For the gradient: |g - g'| / |g'|, over the whole vector and for the worst
-        tensor. For the final weights: |w - w'| / |w' - w'_0|.
+        For the losses: max |l - l'| / l'. For the gradient: |g - g'| / |g'|, over the whole vector and for the least
+        accurate tensor. For the final weights: |w - w'| / |w' - w'_0|, where w'_0 is the initial weights.
         """
         losses = ((self.losses - other.losses) / other.losses).abs().max()
         gradient = (self.gradient - other.gradient).norm() / other.gradient.norm()
@@ -89,7 +89,10 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
     Args:
-        config: A single model or packed workers. Each worker gets different tokens.
+        config: A single model, or several workers in simulated decentralized training. Each worker gets different
+            tokens.
+        worker: For a single model, the worker whose tokens to train on.
+        build: Builds the training engine.
     """
     runtime = build_runtime(config.runtime)
     plan, workers = build_run_plan(config), num_workers(config.topology)
@@ -97,18 +100,18 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     tokens = torch.stack([_sample_tokens(config.model, plan, i) for i in (range(workers) if workers else [worker])])
     if not workers:
         tokens = tokens[0]
-    start, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
+    initial_weights, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
     labels[..., : plan.update(0).end_block, ::8] = IGNORE_INDEX
-    losses, gradient, micro_step_blocks, num_splits = (
+    losses, gradient, sequences_per_micro_step, num_splits = (
         [],
-        start,
+        initial_weights,
         count_micro_step_blocks(config),
         num_data_shards(config.topology),
     )
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
-        for first in range(update.first_block, update.end_block, micro_step_blocks):
-            rows = slice(first // num_splits, min(first + micro_step_blocks, update.end_block) // num_splits)
+        for first in range(update.first_block, update.end_block, sequences_per_micro_step):
+            rows = slice(first // num_splits, min(first + sequences_per_micro_step, update.end_block) // num_splits)
             inputs, targets = tokens[..., rows, :-1].contiguous(), labels[..., rows, :].contiguous()
             num_targets = int((targets != IGNORE_INDEX).sum())
             engine.accumulate(Batch(inputs.to(runtime.device), targets.to(runtime.device), num_targets), update)
@@ -117,11 +120,11 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
         losses.append(engine.apply(get_lr(update), update).loss.view(-1))
     weights = _get_weights(engine)
     sizes = tuple(tensors[name].numel() for tensors in weights for name in sorted(tensors))
-    return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, start, _flatten(weights), sizes)
+    return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, initial_weights, _flatten(weights), sizes)
 
 
 def _sample_tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:
-    """Sample a worker's random token blocks, [blocks, T + 1]."""
+    """Sample a worker's random token sequences, [sequences, T + 1]."""
     shape = (plan.total_blocks, model.context_length + 1)
     return torch.randint(model.vocab_size, shape, generator=make_generator(worker, "parity"))
 

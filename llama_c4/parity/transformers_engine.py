@@ -48,8 +48,8 @@ def build_transformers_engine(config: RunConfig, runtime: Runtime, plan: Trainin
     except ImportError as error:
         raise ConfigError("transformers is not installed") from error
     model = build_packed_model(config, runtime, workers=None)
-    settings = build_hf_config(model.config, dtype=str(runtime.param_dtype).removeprefix("torch."), eos_id=None)
-    hf_model: nn.Module = LlamaForCausalLM(LlamaConfig.from_dict(settings))
+    hf_config = build_hf_config(model.config, dtype=str(runtime.param_dtype).removeprefix("torch."), eos_id=None)
+    hf_model: nn.Module = LlamaForCausalLM(LlamaConfig.from_dict(hf_config))
     hf_model = hf_model.to(device=runtime.device, dtype=runtime.param_dtype)
     adapter = _HuggingFaceAdapter(model, hf_model)
     return SyncEngine(

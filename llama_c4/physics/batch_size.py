@@ -2,7 +2,8 @@
 
 With the learning rate tuned for each batch size B, reaching a given loss takes S = S_min (1 + B_noise / B) updates.
 Below B_noise, a larger batch averages out noise; above it, the extra examples are mostly wasted (McCandlish et al.
-2018, arXiv 1812.06162). The law describes the expected loss, so we average over many replicas that each draw fresh
+2018, arXiv 1812.06162). The task is to fit a small MLP (the student) to the noisy outputs of a random MLP (the
+teacher). The law describes the expected loss, so we average over many replicas of the student that each draw fresh
 examples.
 """
 
@@ -45,13 +46,13 @@ def count_updates_to_loss(batch_size: int, lrs: Sequence[float], *, replicas: in
     network, teacher = _build_student_and_teacher(rng, replicas=replicas * len(lrs))
     x = torch.randn(NUM_TEST_EXAMPLES, LAYER_SIZES[0], generator=rng)
     labels = teacher(x)
-    rates = torch.tensor(lrs).repeat_interleave(replicas)[:, None, None]
+    replica_lrs = torch.tensor(lrs).repeat_interleave(replicas)[:, None, None]
     losses = [_compute_losses(network, x, labels).view(len(lrs), replicas).mean(1)]
     target_loss = TARGET_LOSS_FRACTION * losses[0]
     crossed_at = torch.full((len(lrs),), math.inf)
     while len(losses) <= min(2 * float(crossed_at.min()), MAX_UPDATES):
         inputs, noisy_labels = _sample_examples(teacher, (replicas * len(lrs), batch_size), rng)
-        _sgd_step(network, inputs, noisy_labels, rates / batch_size)
+        _sgd_step(network, inputs, noisy_labels, replica_lrs / batch_size)
         losses.append(_compute_losses(network, x, labels).view(len(lrs), replicas).mean(1))
         previous, current = losses[-2:]
         crossing = len(losses) - 2 + (previous - target_loss) / (previous - current)
@@ -90,12 +91,12 @@ def _sample_examples(teacher: TanhNetwork, shape: tuple[int, ...], rng: torch.Ge
     return x, teacher(x) + LABEL_NOISE * torch.randn(shape, generator=rng)
 
 
-def _sgd_step(network: TanhNetwork, x: Tensor, labels: Tensor, rates: Tensor) -> None:
+def _sgd_step(network: TanhNetwork, x: Tensor, labels: Tensor, lrs: Tensor) -> None:
     weights = list(network.parameters())
     gradients = torch.autograd.grad(network.loss_sum(x, labels), weights)
     with torch.no_grad():
         for weight, gradient in zip(weights, gradients, strict=True):
-            weight.sub_(rates * gradient)
+            weight.sub_(lrs * gradient)
 
 
 @torch.no_grad()

@@ -25,9 +25,9 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     Raises:
         ConfigError: A pair has no finite final loss, or the runs differ in more than their seeds.
     """
-    if len(recipes := group_by_recipe(runs)) != 1:
+    if len(configs := group_by_recipe(runs)) != 1:
         raise ConfigError(
-            f"found {len(recipes)} recipes, expected one. Pass a folder whose runs differ only in {SEED_KEY} and "
+            f"found {len(configs)} recipes, expected one. Pass a folder whose runs differ only in {SEED_KEY} and "
             f"{DATA_SEED}."
         )
     losses = {

@@ -45,7 +45,9 @@ def track_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int =
 
     Args:
         optim: An optimizer with a known stability threshold. The learning rate is constant.
-        every: Measure after every `every` updates.
+        updates: Number of updates to train for.
+        every: Updates between measurements.
+        seed: Seed of the weights and the data.
     """
     rng = torch.Generator().manual_seed(seed)
     network = TanhNetwork((INPUT_SIZE, HIDDEN_SIZE, HIDDEN_SIZE, 1), rng)

@@ -45,7 +45,7 @@ def draw_sharpness(axes: Axes, runs: Mapping[str, Sequence[SharpnessPoint]]) -> 
 
 
 def draw_batches(axes: Axes, updates: Mapping[int, float], b_noise: float) -> None:
-    """Plot the updates to the target loss against batch size, with the noise scale's prediction (S_min is fitted)."""
+    """Plot the updates to the target loss against batch size, and the curve S_min (1 + b_noise / B), S_min fitted."""
     prediction = {size: 1 + b_noise / size for size in updates}
     s_min = sum(updates[size] / prediction[size] for size in updates) / len(updates)
     line = [s_min * value for value in prediction.values()]

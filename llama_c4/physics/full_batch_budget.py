@@ -1,10 +1,10 @@
-"""Predict how many full-batch updates reach a target loss, from runs with smaller batches of fresh data.
+"""Predict how many full-batch updates reach a target loss, from runs with smaller batches that never repeat data.
 
     llama-c4 train -m sweep=full_batch_budget
     python -m llama_c4.physics.full_batch_budget outputs/full_batch_budget --loss 6 --fixed-tokens 65536
 
-Let B be the targets (predicted tokens) per update, and S(B) the updates needed to reach the loss with the best learning
-rate and run length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
+Let B be the tokens per update, and S(B) the updates needed to reach the loss with the best learning rate and run
+length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class UpdatesLaw:
 
     Attributes:
         s_min: Number of updates in the limit of infinite batch size.
-        b_noise: Batch size, in targets, that needs 2 · S_min updates.
+        b_noise: Batch size, in tokens, that needs 2 · S_min updates.
         residual: RMS relative error at the measured batch sizes.
     """
 
@@ -44,15 +44,15 @@ class UpdatesLaw:
         return self.s_min * (1 + self.b_noise / batch_tokens)
 
 
-def count_updates_to_loss(recipe: RecipeRuns, loss: float) -> float:
-    """Count the updates until a recipe (runs that differ only in their seeds) reaches a mean validation `loss`.
+def count_updates_to_loss(configuration: RecipeRuns, loss: float) -> float:
+    """Count the updates until a configuration's validation loss, averaged over its seeds, reaches `loss`.
 
     The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
     the loss is never reached or a seed diverged.
     """
-    if any(run.is_diverged for run in recipe.runs):
+    if any(run.is_diverged for run in configuration.runs):
         return math.inf
-    curves = [{r["update"]: r["loss"] for r in run.of_kind("validation")} for run in recipe.runs]
+    curves = [{r["update"]: r["loss"] for r in run.of_kind("validation")} for run in configuration.runs]
     updates = sorted(set(curves[0]).intersection(*curves))
     if not updates:
         return math.inf
@@ -60,14 +60,14 @@ def count_updates_to_loss(recipe: RecipeRuns, loss: float) -> float:
     return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
-def find_fastest_recipes(recipes: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
-    """Map each batch size B that reached the loss on fresh data to S(B) and the recipe that achieved it."""
+def find_fastest_recipes(configurations: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
+    """Map each batch size B that reached the loss without repeating data to S(B) and its fastest configuration."""
     best: dict[int, tuple[float, RecipeRuns]] = {}
-    for recipe in recipes:
-        settings, updates = recipe.runs[0].settings, count_updates_to_loss(recipe, loss)
-        size = settings["training.batch_tokens"]
-        if settings.get("data.fixed_tokens") is None and updates < best.get(size, (math.inf,))[0]:
-            best[size] = updates, recipe
+    for configuration in configurations:
+        settings, updates = configuration.runs[0].settings, count_updates_to_loss(configuration, loss)
+        batch_tokens = settings["training.batch_tokens"]
+        if settings.get("data.fixed_tokens") is None and updates < best.get(batch_tokens, (math.inf,))[0]:
+            best[batch_tokens] = updates, configuration
     return dict(sorted(best.items()))
 
 
@@ -111,8 +111,8 @@ def main() -> None:
     except UserError as error:
         parser.error(str(error))
     print("| targets per update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
-    for size, (updates, recipe) in best.items():
-        print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {recipe.runs[0].lr} |")
+    for size, (updates, configuration) in best.items():
+        print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {configuration.runs[0].lr} |")
     print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), RMS relative error {law.residual:.1%}")
     print(f"full batch of {args.fixed_tokens:,} targets: {law.updates(args.fixed_tokens):.1f} updates")
 

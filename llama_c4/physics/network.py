@@ -36,7 +36,7 @@ class TanhNetwork(nn.Module):
         self.weights = nn.ParameterList(weights)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map inputs [examples, inputs] to outputs [examples]. With replicas, both have a leading replica dimension."""
+        """Map inputs [examples, inputs] to outputs [examples]. Replicas add a leading dimension."""
         *hidden, last = self.weights
         for weight in hidden:
             x = torch.tanh(x @ weight)

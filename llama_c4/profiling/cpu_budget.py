@@ -22,8 +22,8 @@ class BenchmarkSize:
     """Amount of work in a benchmark run. The field names are keys in benchmark records.
 
     Attributes:
-        batch_tokens: Targets (predicted tokens) per update.
-        warmup: Updates before the first timing window.
+        batch_tokens: Tokens per update.
+        warmup: Updates before the first timing window (a group of updates that is timed as a whole).
         updates: Updates per timing window.
     """
 
@@ -36,13 +36,13 @@ def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: in
     """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
 
     The reduced batch is a power-of-two number of sequences, so that all micro-batch sizes up to that number are
-    measured with the same batch. Runs with packed workers (simulated decentralized training) and full-batch runs keep
-    their batch size, because it determines their micro-batches.
+    measured with the same batch. Simulated decentralized runs (`PackedConfig`) and full-batch runs keep their batch
+    size, because it determines their micro-batches.
     """
-    batch, length = config.training.batch_tokens, config.model.context_length
-    target_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))
+    batch_tokens, context_length = config.training.batch_tokens, config.model.context_length
+    token_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))
     if not isinstance(config.topology, PackedConfig) and not isinstance(config.trainer, FullBatchConfig):
-        sequences = 2 ** max(0, (target_budget // length).bit_length() - 1)
-        batch = min(batch, length * max(sequences, config.training.micro_batch_size))
-    max_updates = max(1, target_budget // batch)
-    return BenchmarkSize(batch, min(warmup, max_updates), min(updates, max_updates))
+        num_sequences = 2 ** max(0, (token_budget // context_length).bit_length() - 1)
+        batch_tokens = min(batch_tokens, context_length * max(num_sequences, config.training.micro_batch_size))
+    max_updates = max(1, token_budget // batch_tokens)
+    return BenchmarkSize(batch_tokens, min(warmup, max_updates), min(updates, max_updates))

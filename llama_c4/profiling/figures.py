@@ -36,7 +36,9 @@ def write_figure(path: Path, image: bytes) -> None:
 def render_tuning_figure(candidates: Sequence[CandidateResult]) -> bytes:
     """Plot throughput and memory against micro-batch size, for eager and compiled runs.
 
-    Rejected candidates are marked on the x axis, and variations of other settings are drawn as dots.
+    Each candidate is one combination of settings; its `rate` is tokens per second, or 0 if it failed or used too much
+    memory. Such rejected candidates are marked on the x axis. Candidates that vary more than the micro-batch size and
+    compilation are drawn as dots.
     """
     return render_custom_png("Training throughput by micro-batch size", lambda axes: _draw_tuning(axes, candidates))
 
@@ -48,17 +50,26 @@ def _draw_tuning(axes: Axes, candidates: Sequence[CandidateResult]) -> None:
             for candidate in candidates
             if bool(candidate.settings["runtime.compile"]) is is_compiled and candidate.rate
         ]
-        grid, variations = [t for t in measured if len(t.settings) == 2], [t for t in measured if len(t.settings) > 2]
+        grid_candidates, variations = (
+            [candidate for candidate in measured if len(candidate.settings) == 2],
+            [candidate for candidate in measured if len(candidate.settings) > 2],
+        )
         colour = LIGHT_COLORS[f"s{index}"]
-        if grid:
+        if grid_candidates:
             axes.plot(
-                list(map(_micro_batch_size, grid)),
-                [t.rate for t in grid],
+                list(map(_micro_batch_size, grid_candidates)),
+                [candidate.rate for candidate in grid_candidates],
                 color=colour,
                 marker=MARKERS[index],
                 label=name,
             )
-        axes.plot(list(map(_micro_batch_size, variations)), [t.rate for t in variations], ".", color=colour, alpha=0.6)
+        axes.plot(
+            list(map(_micro_batch_size, variations)),
+            [candidate.rate for candidate in variations],
+            ".",
+            color=colour,
+            alpha=0.6,
+        )
     _draw_rejected(axes, [candidate for candidate in candidates if not candidate.rate])
     _draw_memory(
         axes,
@@ -98,12 +109,12 @@ def _draw_memory(axes: Axes, measured: Sequence[CandidateResult]) -> None:
     """Draw peak memory as dotted lines on a second y axis, if it was measured."""
     if not measured:
         return
-    memory = axes.twinx()
-    memory.grid(visible=False)
+    memory_axes = axes.twinx()
+    memory_axes.grid(visible=False)
     for index, is_compiled in enumerate(COMPILE_LABELS):
         group = [candidate for candidate in measured if bool(candidate.settings["runtime.compile"]) is is_compiled]
         peaks = [candidate.result["peak_memory_bytes"] / 2**30 for candidate in group]
-        memory.plot(
+        memory_axes.plot(
             list(map(_micro_batch_size, group)),
             peaks,
             ":.",
@@ -111,7 +122,7 @@ def _draw_memory(axes: Axes, measured: Sequence[CandidateResult]) -> None:
             linewidth=1.2,
             markersize=5,
         )
-    memory.set(ylabel="memory (GiB)", ylim=(0, 1.6 * memory.dataLim.y1))  # below the legend
+    memory_axes.set(ylabel="memory (GiB)", ylim=(0, 1.6 * memory_axes.dataLim.y1))  # below the legend
     axes.plot([], [], ":.", color=LIGHT_COLORS["muted"], label="memory")
 
 
@@ -130,12 +141,12 @@ def render_throughput_figure(candidates: Mapping[str, Sequence[CandidateResult]]
 
 def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResult]]) -> None:
     for index, (label, series) in enumerate(candidates.items()):
-        style, sizes, rates = (
+        style, sizes, throughputs = (
             get_line_style(index),
             list(map(_micro_batch_size, series)),
             [candidate.rate for candidate in series],
         )
-        (line,) = axes.plot(sizes, rates, color=LIGHT_COLORS[style.colour], marker=style.marker, label=label)
+        (line,) = axes.plot(sizes, throughputs, color=LIGHT_COLORS[style.colour], marker=style.marker, label=label)
         line.set_dashes(style.dashes or (1, 0))
     sizes = sorted({_micro_batch_size(candidate) for series in candidates.values() for candidate in series})
     axes.set_xscale("log", base=2)

@@ -1,6 +1,7 @@
 """Interleaved benchmarking: candidates run in separate processes and take turns, A B C A B C ….
 
-Separate processes isolate allocators and compiler state. Interleaving cancels the speed drift of a shared machine: all
+A candidate is one implementation or configuration under test, and a turn is one timed piece of its work. Separate
+processes isolate allocators and compiler state. Interleaving cancels the speed drift of a shared machine: all
 candidates are built and warmed up first, each round gives every candidate one turn, and ratios are computed per round.
 GPU candidates are not interleaved, because a GPU has no competing load and its memory is limited: each runs all its
 turns before the next candidate starts. The parent process does not import torch.
@@ -131,7 +132,7 @@ def time_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, rou
     """Run and time one update per turn.
 
     Args:
-        turns: The candidate's turn handle.
+        turns: Blocks until the candidate may run its next update.
         update: Returns the measured seconds and a check value that all candidates should agree on, such as the loss.
         rounds: Number of timed updates.
         warmup: Number of untimed updates before them.

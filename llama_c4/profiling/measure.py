@@ -10,7 +10,7 @@ from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
 
 
 def measure_runs(runs: Mapping[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
-    """Measure runs in interleaved turns, and return each run's `timed_run.measure` result or failure."""
+    """Time the runs in alternation, and return each run's `timed_run.measure` result or failure."""
     candidates = {name: partial(_measure, run, protocol) for name, run in runs.items()}
     return run_interleaved(candidates, limit_seconds=protocol.limit_seconds, forks=False)
 

@@ -1,9 +1,9 @@
-"""Benchmark N packed workers against the same workers run sequentially, and against one synchronous model.
+"""Benchmark simulated decentralized training: N model replicas (workers) batched into one forward pass ("packed").
 
-Packed workers simulate decentralized training with N models batched on one device. All three candidates use the same
-global batch and initial weights. The sequential and the packed workers do the same computation, which their losses
-confirm. The synchronous model processes the whole batch as one micro-batch. See `timed_run` for the measurement and
-`time_breakdown` for the breakdown by phase.
+The packed workers are compared with the same workers run sequentially, and with one ordinary (synchronous) model. All
+three candidates use the same global batch and initial weights. The sequential and the packed workers do the same
+computation, which their losses confirm. The synchronous model processes the whole batch as one micro-batch. See
+`timed_run` for the measurement and `time_breakdown` for the breakdown by phase.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ def run_packed_benchmark(
     """Run `llama-c4 benchmark-packed`: measure, print, record and plot every candidate.
 
     Args:
-        overrides: Config overrides, as for `llama-c4 train`. If they select no packed topology, `packed4_awc` is used.
+        overrides: Config overrides, as for `llama-c4 train`. If they select a single model, `topology=packed4_awc`
+            (four workers) is added.
         protocol: Timing settings.
         num_workers: Worker counts to measure. If empty, uses the topology's count, or 4 and 8 if it is not packed.
         records: File to append the results to. The figure is written next to it.
@@ -61,8 +62,8 @@ def run_packed_benchmark(
     if not isinstance(config.topology, PackedConfig):
         packed_overrides = _build_packed_overrides(config.training.batch_tokens, config.model.context_length)
         config, num_workers = compose_config([*overrides, *packed_overrides]), num_workers or NUM_WORKERS
-    counts = num_workers or [cast("PackedConfig", config.topology).num_workers]
-    configs = {count: replace_num_workers(config, count) for count in dict.fromkeys(counts)}
+    worker_counts = num_workers or [cast("PackedConfig", config.topology).num_workers]
+    configs = {count: replace_num_workers(config, count) for count in dict.fromkeys(worker_counts)}
     check_output_writable(records, profile)
     results: dict[int, dict[str, Result]] = {}
     for count, worker_config in configs.items():
@@ -73,8 +74,10 @@ def run_packed_benchmark(
         for name, result in results[count].items():
             metadata = {"benchmark": "packed", "overrides": list(overrides), "num_workers": count, "candidate": name}
             append_json_line(records, metadata | result)
-    measured = [result["status"] == "measured" for by_candidate in results.values() for result in by_candidate.values()]
-    if not any(measured):
+    succeeded = [
+        result["status"] == "measured" for by_candidate in results.values() for result in by_candidate.values()
+    ]
+    if not any(succeeded):
         return 1
     if profile is not None:
         logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
@@ -82,13 +85,17 @@ def run_packed_benchmark(
     from llama_c4.profiling.figures import render_packed_figure, write_figure
 
     write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
-    return int(not all(measured))
+    return int(not all(succeeded))
 
 
 def _build_packed_overrides(batch_tokens: int, context_length: int) -> list[str]:
     """Build the overrides that turn a single-model run into four packed workers with the same global batch."""
-    size = max(1, batch_tokens // (4 * context_length))
-    return ["topology=packed4_awc", f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={size}"]
+    micro_batch_size = max(1, batch_tokens // (4 * context_length))
+    return [
+        "topology=packed4_awc",
+        f"training.batch_tokens={batch_tokens}",
+        f"training.micro_batch_size={micro_batch_size}",
+    ]
 
 
 def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
@@ -123,8 +130,8 @@ def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
 
 def build_candidates(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun]:
     """Build the packed, sequential and synchronous candidates for a packed run."""
-    rows = config.training.batch_tokens // config.model.context_length
-    training = dataclasses.replace(cast("Any", config.training), micro_batch_size=rows)
+    batch_sequences = config.training.batch_tokens // config.model.context_length
+    training = dataclasses.replace(cast("Any", config.training), micro_batch_size=batch_sequences)
     runtime = cast("Any", config.runtime)
     if runtime.batch_workers == "auto":  # on a CPU, auto would run the workers sequentially
         runtime = dataclasses.replace(runtime, batch_workers=True)

@@ -1,4 +1,4 @@
-"""The `runtime=tuned` preset: save the fastest machine settings, and build the overrides that use them."""
+"""The `runtime=tuned` preset: save the fastest performance settings, and build the overrides that use them."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
     A run with different hardware or a different model shape rejects the preset.
 
     Args:
-        settings: All machine settings of the measured run, including user overrides and values from other presets.
-        rate: Throughput in targets (predicted tokens) per second.
+        settings: All performance settings of the measured run, including user overrides and values from other presets.
+        rate: Throughput in tokens per second.
         command: The benchmark command, recorded in a comment.
 
     Raises:
         TrainingError: The file cannot be written.
     """
     path = list_tuned_paths()[0]
-    tree: dict[str, dict[str, Any]] = {}
+    nested_settings: dict[str, dict[str, Any]] = {}
     for key, value in settings.items():
         group, name = key.split(".")
-        tree.setdefault(group, {})[name] = value
+        nested_settings.setdefault(group, {})[name] = value
     header = f"# @package _global_\n# Written by `{command}`: {rate:,.0f} targets per second.\n"
     defaults = "defaults:\n  - /runtime/auto@runtime\n  - _self_\n\n"
     with suppress(OSError):  # the write below reports the error
         path.parent.mkdir(parents=True, exist_ok=True)
     try:
-        write_text(path, header + defaults + yaml.safe_dump(tree, sort_keys=False, width=1000))
+        write_text(path, header + defaults + yaml.safe_dump(nested_settings, sort_keys=False, width=1000))
     except TrainingError as error:
         raise TrainingError(f"{error}\nthe fastest settings are {' '.join(format_overrides(settings))}") from error
     return path

@@ -19,10 +19,10 @@ class TimingProtocol:
 
     Attributes:
         warmup: Updates before the first timing window.
-        windows: Number of timing windows, one per turn. The result is their median.
+        windows: Number of timing windows (groups of updates timed as a whole). The result is their median.
         updates: Updates per window.
         use_real_data: Load tokens from the prepared cache instead of using random tokens on the device.
-        limit_seconds: Time limit per run, excluding the turns of other runs.
+        limit_seconds: Time limit per run, excluding the time that it waits while other runs are timed.
     """
 
     warmup: int
@@ -39,7 +39,7 @@ class MeasuredRun:
 
     Attributes:
         config: The run's config.
-        is_sequential: Train packed workers (simulated decentralized training) one after another, as ordinary models.
+        is_sequential: In simulated decentralized training, run the workers one after another instead of batched.
         profile: Folder for a profiler trace and an operator table of a few extra updates.
         use_cpu_budget: On a CPU, shrink the work to a few seconds per window; see `cpu_budget`.
         max_memory_fraction: Reject the run up front if its estimated memory exceeds this fraction of the device's.

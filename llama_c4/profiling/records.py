@@ -1,4 +1,8 @@
-"""JSONL records of training benchmarks. Cost forecasts look up a run's measured throughput here."""
+"""JSONL records of training benchmarks. Cost forecasts look up a run's measured throughput here.
+
+Machine settings are the settings that affect speed and memory, such as the micro-batch size and compilation. A
+candidate is one combination of them.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class CandidateResult:
 
     @property
     def rate(self) -> float:
-        """Throughput in targets (predicted tokens) per second, or 0 if the candidate failed or used too much memory."""
+        """Throughput in tokens per second, or 0 if the candidate failed or used too much memory."""
         result = self.result
         if result["status"] != "measured" or (result["memory_share"] or 0) > LARGEST_MEMORY_SHARE:
             return 0.0
@@ -79,8 +83,8 @@ def check_output_writable(records: Path, profile: Path | None = None) -> None:
 def add_record(records: Path, overrides: Sequence[str], settings: Mapping[str, Any], result: Mapping[str, Any]) -> None:
     """Append a candidate's settings and result to the records."""
     check_output_writable(records)
-    line = {"benchmark": "training", "overrides": list(overrides), **result, "settings": dict(settings)}
-    append_json_line(records, line)
+    record = {"benchmark": "training", "overrides": list(overrides), **result, "settings": dict(settings)}
+    append_json_line(records, record)
 
 
 def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_compiled: bool) -> float | None:
@@ -93,7 +97,7 @@ def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_c
         is_compiled: Resolved value of `runtime.compile`.
 
     Returns:
-        Targets per second, or None if no record matches.
+        Tokens per second, or None if no record matches.
 
     Raises:
         CheckpointError: A line is corrupt.
@@ -102,8 +106,8 @@ def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_c
         return None
     run_settings = get_machine_settings(config) | {"runtime.compile": is_compiled}
 
-    def matches(line: Mapping[str, Any]) -> bool:
-        settings = line.get("machine_settings", {}) | line["settings"]
+    def matches(record: Mapping[str, Any]) -> bool:
+        settings = record.get("machine_settings", {}) | record["settings"]
         return all(
             key in run_settings and run_settings[key] == value
             for key, value in settings.items()
@@ -111,10 +115,10 @@ def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_c
         )
 
     rates = [
-        line["targets_per_second"]
-        for line in _read_records(records)
-        if line["benchmark"] == "training" and line["status"] == "measured" and line["tuned_for"] == tuned_for
-        if matches(line)
+        record["targets_per_second"]
+        for record in _read_records(records)
+        if record["benchmark"] == "training" and record["status"] == "measured" and record["tuned_for"] == tuned_for
+        if matches(record)
     ]
     return rates[-1] if rates else None
 

@@ -1,7 +1,8 @@
-"""Baseline for packed workers (simulated decentralized training): one ordinary model per worker, run sequentially.
+"""Speed baseline for simulated decentralized training: one ordinary model per worker, run sequentially.
 
-The models' parameters are rows of one matrix, as for packed workers, so both use the same mixing function and memory
-layout. The only difference is that each worker runs its own forward pass, backward pass and gradient clipping.
+Real runs batch all workers into one forward pass ("packed" workers). Here too, the models' parameters are rows of one
+matrix, so the memory layout and the mixing (gossip averaging) function are the same. The only difference is that each
+worker runs its own forward pass, backward pass and gradient clipping.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from llama_c4.training_plan import TrainingPlan, Update
 
 @final
 class SequentialWorkers:
-    """N synchronous engines behind the `accumulate` and `apply` methods of `Engine`. Batches are [N, B, T]."""
+    """One single-model engine per worker, used like one `Engine`. Batches are [workers, sequences, tokens]."""
 
     def __init__(self, config: RunConfig, runtime: Runtime, plan: TrainingPlan, phase_timer: PhaseTimer) -> None:
         """Build one engine per worker.
@@ -39,23 +40,23 @@ class SequentialWorkers:
             plan: The packed run's training plan.
             phase_timer: Timer for the phases of an update.
         """
-        packed = cast("PackedConfig", config.topology)
-        workers = range(packed.num_workers)
+        topology_config = cast("PackedConfig", config.topology)
+        workers = range(topology_config.num_workers)
         engines = [build_engine(build_single_model_config(config, worker), runtime, plan) for worker in workers]
         self._parameters = _move_into_arena([engine.evaluation_model() for engine in engines])
         self._engines = [TimedEngine(engine, phase_timer) for engine in engines]
-        self._lrs = build_worker_lrs(config.optim, packed.num_workers)
-        self._topology, self._mixes_first = build_topology(packed), packed.scheme == "awc"
+        self._lrs = build_worker_lrs(config.optim, topology_config.num_workers)
+        self._topology, self._mixes_first = build_topology(topology_config), topology_config.scheme == "awc"
         self._mix: Callable[..., None] = phase_timer.wrap_mixing(mix_)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Run the forward and backward pass of each worker in turn."""
-        targets_per_worker = batch.num_targets // len(self._engines)
+        tokens_per_worker = batch.num_targets // len(self._engines)
         for engine, tokens, targets in zip(self._engines, batch.tokens, batch.targets, strict=True):
-            engine.accumulate(Batch(tokens, targets, targets_per_worker), update)
+            engine.accumulate(Batch(tokens, targets, tokens_per_worker), update)
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        """Clip and step each worker, mixing before or after the steps depending on the scheme."""
+        """Clip and step each worker, mixing before the steps for the `awc` scheme and after them otherwise."""
         if self._mixes_first:
             self._mix(self._parameters, self._topology.round(update.index), 1.0)
         outcomes = [
@@ -78,7 +79,7 @@ class SequentialWorkers:
 
 
 def _move_into_arena(models: list[Any]) -> Tensor:
-    """Move the parameters of each model into a row of one matrix, [N, D]."""
+    """Move the parameters of each model into a row of one matrix, [workers, parameters]."""
     layout = ArenaLayout.from_shapes({name: tuple(p.shape) for name, p in models[0].named_parameters()})
     template = next(models[0].parameters())
     rows = torch.zeros(len(models), layout.width, dtype=template.dtype, device=template.device)

@@ -1,4 +1,4 @@
-"""A `Logger` for the training loop that times windows of updates.
+"""A `Logger` for the training loop that times windows (groups of consecutive updates).
 
 It synchronizes with the device only at window boundaries. Other diagnostics run outside the windows: host-device
 synchronizations are counted during the warm-up, and the profiler runs after the last window.
@@ -29,12 +29,12 @@ PROFILED_UPDATES = 3
 
 @final
 class Stopwatch:
-    """Timer that measures one window per turn.
+    """Timer for windows of updates. Benchmarked configurations alternate, one window each.
 
     Attributes:
-        first_update: `time.perf_counter` value at the end of the first update.
+        first_update: Timestamp (`time.perf_counter`) at the end of the first update.
         windows: Duration of each window in seconds.
-        phase_seconds: Seconds per phase, for each window.
+        phase_seconds: Seconds per phase (forward and backward, optimizer step and so on), for each window.
         losses: Loss in nats per token after the first update, the warm-up and each window, averaged over workers.
         recompilations: Number of graphs compiled after the warm-up.
         host_syncs: Host-device synchronizations per update; None if not measured, as on a CPU.
@@ -53,12 +53,12 @@ class Stopwatch:
         """Set up the timer.
 
         Args:
-            runtime: The run's runtime.
-            phase_timer: Phase timer that the engine wrappers report to.
+            runtime: The run's device and compilation mode.
+            phase_timer: Measures the time per phase.
             size: Number of warm-up updates (at least 1) and of updates per window.
-            protocol: Timing settings.
+            protocol: Provides the number of windows and the time limit.
             profile: Folder for a profiler trace of a few extra updates.
-            turns: Turn handle; each window takes one turn.
+            turns: Blocks until this configuration may run its next window.
         """
         self._runtime, self._phase_timer, self._turns = runtime, phase_timer, turns
         self._warmup, self._updates, self._limit_seconds = size.warmup, size.updates, protocol.limit_seconds
@@ -74,37 +74,37 @@ class Stopwatch:
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Record the time if this update ends the warm-up or a window."""
-        completed = progress.update
-        if completed == self._warmup and self._syncs is not None:
+        updates_done = progress.update
+        if updates_done == self._warmup and self._syncs is not None:
             self.host_syncs = self._syncs.end() / (self._warmup - 1)
-        if completed > self._last_timed_update:
-            if self._profile is not None and completed == self._last_timed_update + PROFILED_UPDATES:
+        if updates_done > self._last_timed_update:
+            if self._profile is not None and updates_done == self._last_timed_update + PROFILED_UPDATES:
                 self._runtime.synchronize()
                 self._profile.end()
             return
-        if completed != 1 and (completed < self._warmup or (completed - self._warmup) % self._updates):
+        if updates_done != 1 and (updates_done < self._warmup or (updates_done - self._warmup) % self._updates):
             return
         self._runtime.synchronize()
         now = time.perf_counter()
         outcome.check()
         self.losses.append(float(outcome.loss.nanmean()))
-        if completed == 1:
+        if updates_done == 1:
             self.first_update = now
             self._check_limit(now - self._start)
             if self._syncs is not None:
                 self._syncs.begin()
-        if completed > self._warmup:
+        if updates_done > self._warmup:
             self.windows.append(now - self._start)
             self.phase_seconds.append(self._phase_timer.pop_seconds())
-        if completed == self._last_timed_update:
+        if updates_done == self._last_timed_update:
             self.recompilations = counters["stats"]["unique_graphs"] - self._graphs_after_warmup
             if self._profile is not None:
                 self._phase_timer.is_traced = True
                 self._profile.begin()
-        elif completed >= self._warmup:
+        elif updates_done >= self._warmup:
             self._begin_window()
 
-    def _check_limit(self, seconds: float) -> None:
+    def _check_limit(self, update_seconds: float) -> None:
         """Fail early if the first update shows that the run cannot finish in time.
 
         The first update is slower than later ones, so the check allows a factor of two. It is skipped for compiled
@@ -113,9 +113,9 @@ class Stopwatch:
         Raises:
             ConfigError: At this speed, all updates would take more than twice the time limit.
         """
-        if self._runtime.compile_mode is None and seconds * self._last_timed_update > 2 * self._limit_seconds:
+        if self._runtime.compile_mode is None and update_seconds * self._last_timed_update > 2 * self._limit_seconds:
             raise ConfigError(
-                f"an update takes {seconds:.2g} s, so {self._last_timed_update} updates exceed the limit of "
+                f"an update takes {update_seconds:.2g} s, so {self._last_timed_update} updates exceed the limit of "
                 f"{self._limit_seconds / 60:.3g} "
                 "minutes per candidate. Reduce --warmup, --windows, --updates or training.batch_tokens."
             )

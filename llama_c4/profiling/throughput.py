@@ -1,6 +1,6 @@
 """Benchmark training throughput by model size, context length and batch size, up to the largest batch that fits.
 
-Each recipe (configuration) in the sweep becomes one line in the figure and one row in the table. Every update consists
+Each configuration in the sweep becomes one line in the figure and one row in the table. Every update consists
 of one micro-batch per model, whose size is doubled until memory runs out. The parent process does not import torch.
 """
 
@@ -51,38 +51,39 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
     """Run `llama-c4 benchmark-throughput`: measure, print, record and plot the throughput at every batch size.
 
     Args:
-        overrides: The recipes, in sweep syntax (comma-separated values).
+        overrides: The configurations, in sweep syntax (comma-separated values).
         protocol: Timing settings.
         records: File to append the results to. The figure is written next to it.
 
     Returns:
-        0 on success, 130 after Ctrl-C, and 1 if a recipe has no result or stopped for a reason other than memory or
-        time.
+        0 on success, 130 after Ctrl-C, and 1 if a configuration has no result or stopped for a reason other than memory
+        or time.
 
     Raises:
-        ConfigError: A recipe is invalid, or its batch size cannot be varied.
+        ConfigError: A configuration is invalid, or its batch size cannot be varied.
         TrainingError: The results cannot be written.
     """
     jobs = plan_sweep(overrides)
     _check_jobs(jobs)
     check_output_writable(records)
-    by_recipe: dict[str, list[CandidateResult]] = {}
+    results_by_config: dict[str, list[CandidateResult]] = {}
     is_interrupted = False
     try:
         for job in jobs:
             name = job.label if len(jobs) > 1 else "recipe"
-            _sweep_batch_sizes(job, name, protocol, records, by_recipe.setdefault(name, []))
+            _sweep_batch_sizes(job, name, protocol, records, results_by_config.setdefault(name, []))
     except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
         is_interrupted = True
         logger.info("\ninterrupted; results so far:")
     print(
         format_table(
-            COLUMNS, {label: _summarize_recipe(candidates) for label, candidates in by_recipe.items() if candidates}
+            COLUMNS,
+            {label: _summarize_recipe(candidates) for label, candidates in results_by_config.items() if candidates},
         )
     )
     measured = {
         label: successful
-        for label, candidates in by_recipe.items()
+        for label, candidates in results_by_config.items()
         if (successful := [candidate for candidate in candidates if candidate.rate])
     }
     if measured:
@@ -94,7 +95,7 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
         return EXIT_INTERRUPTED
     ended_normally = [
         candidates[0].rate and (_is_out_of_memory(candidates[-1]) or candidates[-1].result["status"] == "time_out")
-        for candidates in by_recipe.values()
+        for candidates in results_by_config.values()
     ]
     return int(not all(ended_normally))
 
@@ -114,7 +115,7 @@ def _check_jobs(jobs: Sequence[Job]) -> None:
 def _sweep_batch_sizes(
     job: Job, name: str, protocol: TimingProtocol, records: Path, candidates: list[CandidateResult]
 ) -> None:
-    """Measure one recipe, doubling the batch size until a measurement fails."""
+    """Measure one configuration, doubling the batch size until a measurement fails (its `rate` is 0)."""
     size = INITIAL_SIZE
     while not candidates or candidates[-1].rate:
         print(f"{name}, {size} sequences: ", end="", flush=True)
@@ -130,13 +131,13 @@ def _sweep_batch_sizes(
 
 def replace_micro_batch_size(config: RunConfig, size: int) -> RunConfig:
     """Return the config with updates of one micro-batch of `size` sequences per model."""
-    batch = size * config.model.context_length * num_data_shards(config.topology)
-    training = dataclasses.replace(cast("Any", config.training), micro_batch_size=size, batch_tokens=batch)
+    batch_tokens = size * config.model.context_length * num_data_shards(config.topology)
+    training = dataclasses.replace(cast("Any", config.training), micro_batch_size=size, batch_tokens=batch_tokens)
     return cast("RunConfig", dataclasses.replace(cast("Any", config), training=training))
 
 
 def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:
-    """Summarize a recipe's fastest and largest batch sizes, or its failure.
+    """Summarize a configuration's fastest and largest batch sizes, or its failure.
 
     `most_sequences` and `most_bytes` are the size and peak memory of the largest measured batch. `is_full` is True if
     the next larger batch ran out of memory.
@@ -162,5 +163,5 @@ def _is_out_of_memory(candidate: CandidateResult) -> bool:
     return not candidate.rate and candidate.result["status"] in ("measured", "device_memory", "host_memory", "killed")
 
 
-def _format_gib(size: int | None) -> str:
-    return "" if size is None else f"{size / 2**30:.2f}"
+def _format_gib(num_bytes: int | None) -> str:
+    return "" if num_bytes is None else f"{num_bytes / 2**30:.2f}"

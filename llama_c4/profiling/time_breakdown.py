@@ -62,7 +62,7 @@ class PhaseTimer:
         return {phase: seconds[phase] for phase in PHASES}
 
     def install_hooks(self) -> None:
-        """Instrument every optimizer in this process and the packed workers' mixing function."""
+        """Instrument every optimizer in this process and the mixing function of decentralized training."""
         register_optimizer_step_pre_hook(lambda *_: self.begin(OPTIMIZER))
         register_optimizer_step_post_hook(lambda *_: self.begin(REST))
         packed.mix_ = self.wrap_mixing(packed.mix_)
@@ -82,7 +82,7 @@ class PhaseTimer:
 class TimedEngine:
     """Engine wrapper that times `accumulate` and `apply`.
 
-    The training loop calls no other engine method when it runs without probes (callbacks) and checkpoints.
+    The training loop calls no other engine method when it runs without callbacks and checkpoints.
     """
 
     def __init__(self, engine: Any, phase_timer: PhaseTimer) -> None:

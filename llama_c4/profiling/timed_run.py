@@ -56,14 +56,14 @@ class SyntheticBlocks:
         self._tokens, self._targets = batch.tokens.to(device), batch.targets.to(device)
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return a batch. Every update gets the same blocks (sequences)."""
+        """Return `count` sequences from stream position `first`. Every update gets the same sequences."""
         rows = slice(first % self._rows, first % self._rows + count)
         tokens, targets = self._tokens[rows], self._targets[rows]
         return Batch(tokens, targets, targets.numel())
 
 
 def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
-    """Build a stream of random tokens in the shape that the engine expects: [N, B, T] for packed workers."""
+    """Build a stream of random tokens in the shape that the engine expects, with a worker dimension if needed."""
     blocks: Any = SyntheticBlocks(config.model, config.training.batch_tokens, device)
     if not isinstance(config.topology, PackedConfig):
         return blocks
@@ -97,16 +97,15 @@ class _CallbackLogger:
 
 
 def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
-    """Train through the warm-up and the timing windows.
+    """Train through the warm-up and the timing windows (groups of updates that are timed as a whole).
 
     Args:
         run: The run to measure.
         protocol: Timing settings.
-        turns: Turn handle; each window takes one turn.
+        turns: Blocks until this run may time its next window. Benchmarked runs alternate, one window each.
 
     Returns:
-        Throughput in targets (predicted tokens) per second, computed as in training, and timings, memory use and
-        hardware utilization.
+        Throughput in tokens per second (computed as in training), timings, memory use and hardware utilization.
     """
     start, config = time.perf_counter(), run.config
     runtime = build_exact_runtime(config)
@@ -153,8 +152,8 @@ def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: Training
     """
     engine = build_engine(config, runtime, plan)
     if isinstance(engine, FullBatchEngine):
-        first = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
-        engine.calibrate(engine.compute_gradients(first)[1])
+        first_batch = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
+        engine.calibrate(engine.compute_gradients(first_batch)[1])
     return engine
 
 
@@ -169,7 +168,7 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
         get_lr=build_lr_function(config.optim, config.lr_schedule, plan),
         checkpoints=_NoCheckpoints(),
         logger=logger,
-        probes=[],
+        probes=[],  # callbacks
         stop=StopRequest(),
     )
 
@@ -194,27 +193,27 @@ def _build_result(
 ) -> Result:
     """Convert the stopwatch's measurements, over windows of `updates` updates, to a result record."""
     update_seconds = statistics.median(stopwatch.windows) / updates
-    targets = config.training.batch_tokens
-    peak, total_bytes = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
+    batch_tokens = config.training.batch_tokens
+    peak_bytes, total_bytes = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
     phase_seconds = {
         phase: statistics.median(window[phase] for window in stopwatch.phase_seconds) / updates
         for phase in stopwatch.phase_seconds[0]
     }
     # Workers that do not split the batch each process a full batch.
-    copies = (num_workers(config.topology) or 1) // num_data_shards(config.topology)
-    achieved_flops = copies * targets / update_seconds * flops_per_target(config.model)
-    first_update = stopwatch.first_update - built_time
+    batch_copies = (num_workers(config.topology) or 1) // num_data_shards(config.topology)
+    achieved_flops = batch_copies * batch_tokens / update_seconds * flops_per_target(config.model)
+    first_update_seconds = stopwatch.first_update - built_time
     return {
-        "targets_per_second": targets / update_seconds,
-        "windows": [targets * updates / seconds for seconds in stopwatch.windows],  # targets/s in each window
+        "targets_per_second": batch_tokens / update_seconds,
+        "windows": [batch_tokens * updates / seconds for seconds in stopwatch.windows],  # targets/s in each window
         "part_seconds": None if runtime.cuda_graph else phase_seconds,  # a CUDA graph cannot be split into phases
-        "first_update_seconds": first_update,
-        "compile_seconds": max(0.0, first_update - update_seconds) if runtime.compile_mode else 0.0,
+        "first_update_seconds": first_update_seconds,
+        "compile_seconds": max(0.0, first_update_seconds - update_seconds) if runtime.compile_mode else 0.0,
         "recompilations": stopwatch.recompilations,
         "host_syncs_per_update": stopwatch.host_syncs,
         "losses": stopwatch.losses,
-        "peak_memory_bytes": peak,
-        "memory_share": None if peak is None or total_bytes is None else peak / total_bytes,
+        "peak_memory_bytes": peak_bytes,
+        "memory_share": None if peak_bytes is None or total_bytes is None else peak_bytes / total_bytes,
         "allocation_retries": count_allocation_retries(runtime.device),
         "flops_per_target": flops_per_target(config.model),
         "flops_per_second": achieved_flops,
@@ -225,9 +224,11 @@ def _build_result(
 
 def _shorten_run(config: RunConfig, updates: int, *, batch_tokens: int) -> RunConfig:
     """Return the config with this batch size and a single epoch of `updates` updates."""
-    length = {"tokens_per_parameter": None, "total_tokens": None, "total_updates": updates}
-    epoch = {"epoch_tokens_per_parameter": None, "epoch_tokens": None, "epoch_updates": updates}
-    training = dataclasses.replace(cast("Any", config.training), **length, **epoch, batch_tokens=batch_tokens)
+    run_length = {"tokens_per_parameter": None, "total_tokens": None, "total_updates": updates}
+    epoch_length = {"epoch_tokens_per_parameter": None, "epoch_tokens": None, "epoch_updates": updates}
+    training = dataclasses.replace(
+        cast("Any", config.training), **run_length, **epoch_length, batch_tokens=batch_tokens
+    )
     return dataclasses.replace(cast("Any", config), training=training)
 
 

@@ -1,7 +1,8 @@
-"""Autotuner: find the fastest machine settings for a recipe and save them as the `runtime=tuned` preset.
+"""Autotuner: find the fastest performance settings for a run and save them as the `runtime=tuned` preset.
 
-The recipe consists of the settings that affect the training result; the tuner never changes them. Each candidate runs
-in its own process and trains full updates at the recipe's batch size. The tuner first tries every micro-batch size,
+The tuner never changes the settings that affect the training result (the recipe). A candidate is one combination of
+performance settings, and its `rate` is tokens per second, or 0 if it failed or used too much memory. Each candidate
+runs in its own process and trains full updates at the run's batch size. The tuner first tries every micro-batch size,
 eager and compiled. With --tune, it then varies one extra setting at a time, starting from the best candidate, and keeps
 changes that increase throughput by more than 2%. The parent process does not import torch.
 """
@@ -49,7 +50,7 @@ RESERVED_RUNS = 3
 fastest settings with the baseline, and one for profiling.
 """
 MIN_SPEEDUP = 1.02
-"""Speedup required to keep an extra setting. Anything smaller is within the noise of three timing windows."""
+"""Speedup required to keep an extra setting. Anything smaller is within the timing noise."""
 EXTRA_SETTINGS = ("cuda_graph", "attention", "loss", "batch_workers", "threads", "compile_mode")
 """Extra `runtime` settings, each tried with all its schema values. `compile_mode` is slow to try, so it is last."""
 SKIPPED_VALUES = ("auto", "math", "reference")
@@ -81,7 +82,7 @@ def tune(
         The fastest candidate.
 
     Raises:
-        ConfigError: The recipe is invalid.
+        ConfigError: The config is invalid.
         TrainingError: No candidate could be measured.
     """
     compose_config(overrides)
@@ -136,21 +137,21 @@ def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
     The configured settings come first, because they are the baseline. The other sizes follow in ascending order: on a
     CPU small sizes are fastest, and the largest can take longer than all others together. Candidates with the opposite
     value of `runtime.compile` come last, since compiling takes minutes on a CPU. User overrides are not varied. Runs
-    with packed workers (simulated decentralized training) and full-batch runs keep their micro-batch size, which their
-    recipe determines.
+    whose batch is split among simulated workers and full-batch runs keep their micro-batch size, which their recipe
+    determines.
     """
     config, user_keys = compose_config(overrides), _get_user_keys(overrides)
-    rows = config.training.batch_tokens // config.model.context_length
-    configured = config.training.micro_batch_size
-    first = min(configured, rows)
-    sizes = [first, *(size for size in MICRO_BATCHES if size <= rows and size != first)]
+    batch_sequences = config.training.batch_tokens // config.model.context_length
+    configured_size = config.training.micro_batch_size
+    first_size = min(configured_size, batch_sequences)
+    sizes = [first_size, *(size for size in MICRO_BATCHES if size <= batch_sequences and size != first_size)]
     is_full_batch = isinstance(config.trainer, FullBatchConfig)
     if "training.micro_batch_size" in user_keys or num_data_shards(config.topology) > 1 or is_full_batch:
-        sizes = [configured]
-    compiles, is_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in user_keys
+        sizes = [configured_size]
+    compiles, is_compile_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in user_keys
     if compiles == "auto":  # resolving runtime.device=auto would need torch
         compiles = config.runtime.device == "cuda" and not config.runtime.deterministic
-    compile_options = (compiles,) if is_fixed else (compiles, not compiles)
+    compile_options = (compiles,) if is_compile_fixed else (compiles, not compiles)
     for compiled in compile_options:
         for size in sizes:
             yield {"training.micro_batch_size": size, "runtime.compile": compiled}
@@ -194,7 +195,7 @@ def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
 
 
 def _apply_settings(overrides: Sequence[str], settings: Settings) -> list[str]:
-    """Append a candidate's settings to the recipe's overrides."""
+    """Append a candidate's settings to the user's overrides."""
     user_keys = _get_user_keys(overrides)
     return [*overrides, *format_overrides({key: value for key, value in settings.items() if key not in user_keys})]
 
@@ -257,7 +258,7 @@ def run_benchmark(
         0, or 130 after Ctrl-C, in which case the best candidate so far is saved.
 
     Raises:
-        ConfigError: The recipe is invalid, or the device is unavailable.
+        ConfigError: The config is invalid, or the device is unavailable.
         TrainingError: No candidate could be measured, or the results cannot be written.
     """
     results: list[CandidateResult] = []
@@ -305,8 +306,8 @@ def run_benchmark(
         return EXIT_INTERRUPTED
     _save_best(best, results, overrides, records)
     if profile is not None:
-        short = replace(protocol, windows=1, updates=1)
-        _profile(best, overrides, _limit_time(short, deadline - time.monotonic()), profile)
+        short_protocol = replace(protocol, windows=1, updates=1)
+        _profile(best, overrides, _limit_time(short_protocol, deadline - time.monotonic()), profile)
     return 0
 
 
@@ -314,11 +315,11 @@ def _save_best(
     best: CandidateResult, results: Sequence[CandidateResult], overrides: Sequence[str], records: Path
 ) -> None:
     """Save the best candidate as a preset, print the training command and plot all candidates."""
-    measured_targets, targets = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
-    if measured_targets < targets:
+    measured_tokens, batch_tokens = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
+    if measured_tokens < batch_tokens:
         print(
-            f"measured with {measured_targets:,} targets per update, "
-            f"because {targets:,} would take too long on this CPU"
+            f"measured with {measured_tokens:,} targets per update, "
+            f"because {batch_tokens:,} would take too long on this CPU"
         )
     print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}

@@ -26,5 +26,5 @@ def set_up_cpu_run(options: argparse.Namespace, *overrides: str) -> tuple[RunCon
 
 def random_batch(model: ModelConfig, rows: int, rng: torch.Generator) -> Batch:
     """Sample a batch of `rows` sequences of random tokens."""
-    ids = torch.randint(model.vocab_size, (rows, model.context_length + 1), generator=rng)
-    return Batch(ids[:, :-1].contiguous(), ids[:, 1:].contiguous(), rows * model.context_length)
+    token_ids = torch.randint(model.vocab_size, (rows, model.context_length + 1), generator=rng)
+    return Batch(token_ids[:, :-1].contiguous(), token_ids[:, 1:].contiguous(), rows * model.context_length)

@@ -4,9 +4,9 @@ cos(a, b) = <a, b> / (|a| |b|) and ratio(a, b) = |a| / |b|. Inner products are a
 values also give the values of a parameter block (such as a layer) or the whole model. The cosine of a zero vector is
 NaN, never 0.
 
-Gradient noise biases the cosine of two mini-batch gradients: for equal true gradients and batches of B targets
-(predicted tokens), the expected cosine is 1 / (1 + B_simple / B) (see `gradient_noise`). Full-batch gradients have no
-such bias.
+Gradient noise biases the cosine of two mini-batch gradients: for equal true gradients and batches of B tokens, the
+expected cosine is 1 / (1 + B_simple / B), where B_simple is the gradient noise scale (see `gradient_noise`). Full-batch
+gradients have no such bias.
 
 Notation: D = number of parameters.
 """

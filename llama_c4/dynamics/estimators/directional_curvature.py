@@ -78,7 +78,9 @@ def curvature_by_block(hessian: MatVec, layout: FlatLayout, partition: Partition
 
     Args:
         hessian: H. Use `DoubleBackward.graphs_kept` to avoid recomputing the gradient for every HVP.
-        partition: Must cover all tensors, like the partitions in `flat_params`, so that the block HVPs sum to H u.
+        layout: Position of each parameter tensor in a flat vector.
+        partition: Block name → tensor names. Must cover all tensors, so that the block HVPs sum to H u.
+        direction: u, [D].
 
     Raises:
         ValueError: The blocks do not contain every tensor exactly once.

@@ -1,11 +1,11 @@
 """Gradient noise scale, and the fraction of micro-batch gradients that are anti-aligned with an earlier gradient.
 
-Let g_i be the gradient of the mean loss over the w_i targets (predicted tokens) of micro-batch i, G = Σ w_i g_i / w the
-mean over all w targets, and Σ the covariance of a single target's gradient, so that Cov(g_i) = Σ / w_i. Then
+Let g_i be the gradient of the mean loss over the w_i tokens of micro-batch i, G = Σ w_i g_i / w the mean over all w
+tokens, and Σ the covariance of a single token's gradient, so that Cov(g_i) = Σ / w_i. Then
 
     trace = 1/(n-1) Σ_i w_i |g_i - G|²       is an unbiased estimate of tr Σ,
     |G|² - trace/w                           is an unbiased estimate of |E g|², and
-    B_simple = trace / (|G|² - trace/w)      is the simple noise scale, in targets
+    B_simple = trace / (|G|² - trace/w)      is the simple noise scale, in tokens
 
 (McCandlish et al. 2018, arXiv 1812.06162).
 
@@ -14,10 +14,10 @@ give B·B_simple / (B + B_simple), which never exceeds the measured batch size B
 `NoiseAverage` takes the ratio of means. Numerator and denominator are additive over tensors, so a noise scale can be
 computed per layer.
 
-Targets within a sequence are correlated, so the trace depends on how micro-batches are composed. Measure it with the
+Tokens within a sequence are correlated, so the trace depends on how micro-batches are composed. Measure it with the
 same micro-batches as the training run of interest.
 
-Notation: n = number of micro-batches, w = total number of targets.
+Notation: n = number of micro-batches, w = total number of tokens in the loss (`num_targets` in the code).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class NoiseScale:
 
     @property
     def b_simple(self) -> float:
-        """B_simple in targets; NaN if noise dominates and the squared-gradient estimate is not positive."""
+        """B_simple in tokens; NaN if noise dominates and the squared-gradient estimate is not positive."""
         return self.trace / self.squared_gradient if self.squared_gradient > 0 else math.nan
 
     @property
@@ -62,21 +62,21 @@ def noise_scale(squared_norms: np.ndarray, num_targets: np.ndarray, squared_mean
 
     Args:
         squared_norms: |g_i|², [n] float64.
-        num_targets: w_i, [n].
+        num_targets: Number of tokens w_i in each micro-batch, [n].
         squared_mean: |G|².
 
     Raises:
         ValueError: There are fewer than two micro-batches, so the variance is undefined.
     """
-    count, weights = len(squared_norms), num_targets.astype(np.float64)
-    if count < 2:
-        raise ValueError(f"the gradient noise scale needs at least two micro-batches, got {count}")
+    num_micro_batches, weights = len(squared_norms), num_targets.astype(np.float64)
+    if num_micro_batches < 2:
+        raise ValueError(f"the gradient noise scale needs at least two micro-batches, got {num_micro_batches}")
     terms = weights * (squared_norms - squared_mean)
-    trace = float(terms.sum()) / (count - 1)
+    trace = float(terms.sum()) / (num_micro_batches - 1)
     return NoiseScale(
         trace=trace,
         squared_gradient=squared_mean - trace / float(weights.sum()),
-        trace_error=float(terms.std(ddof=1)) * math.sqrt(count) / (count - 1),
+        trace_error=float(terms.std(ddof=1)) * math.sqrt(num_micro_batches) / (num_micro_batches - 1),
     )
 
 
@@ -89,20 +89,21 @@ class NoiseAverage:
 
     def __init__(self, decay: float) -> None:
         self._decay = decay
+        # s is the trace and g the squared gradient norm. Their products give the standard error.
         self._means = dict.fromkeys(("s", "g", "ss", "sg", "gg", "negative"), 0.0)
         self._weight = self._squared_weight = 0.0  # sums of the weights and of their squares
 
     def add(self, scale: NoiseScale) -> None:
         """Update the averages with the noise scale of one update."""
-        s, g, keep, new = scale.trace, scale.squared_gradient, self._decay, 1 - self._decay
+        s, g, decay, new_weight = scale.trace, scale.squared_gradient, self._decay, 1 - self._decay
         values = {"s": s, "g": g, "ss": s * s, "sg": s * g, "gg": g * g, "negative": float(g <= 0)}
-        self._means = {name: keep * mean + new * values[name] for name, mean in self._means.items()}
-        self._weight = keep * self._weight + new
-        self._squared_weight = keep**2 * self._squared_weight + new**2
+        self._means = {name: decay * mean + new_weight * values[name] for name, mean in self._means.items()}
+        self._weight = decay * self._weight + new_weight
+        self._squared_weight = decay**2 * self._squared_weight + new_weight**2
 
     @property
     def b_simple(self) -> float:
-        """Mean trace / mean squared gradient, in targets; NaN without data or if the denominator is not positive."""
+        """Mean trace / mean squared gradient, in tokens; NaN without data or if the denominator is not positive."""
         return self._means["s"] / self._means["g"] if self._means["g"] > 0 else math.nan
 
     @property
@@ -140,7 +141,7 @@ class AntiAlignment:
     Attributes:
         share: Fraction of micro-batches with <g_i, earlier> < 0.
         zeros: Fraction with <g_i, earlier> = 0, which `share` excludes.
-        expected: Expected `share` if <g_i, earlier> is normally distributed, Φ(-<G, earlier> / deviation).
+        expected: Expected `share` if <g_i, earlier> is Gaussian: the normal CDF at -<G, earlier> / deviation.
         deviation: Standard deviation of <g_i, earlier> over the micro-batches.
     """
 

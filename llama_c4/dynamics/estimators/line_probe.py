@@ -1,8 +1,8 @@
 """Line probe: the loss along an update, φ(a) = L(θ + a u) - L(θ), at a few multiples a of the step u.
 
-The loss is measured on a probe set (fixed batches). Differences are paired: every point uses the same sequences, and
-per-token losses are summed in float64, so the loss common to all points cancels exactly. Sequences are the independent
-samples, both for standard errors and for the split-half errors of fitted quantities.
+The loss is measured on a fixed set of batches (the probe set). Every value of a uses the same sequences, and per-token
+losses are summed in float64, so the loss at θ cancels exactly in the differences. Sequences are the independent samples
+for standard errors. The error of a fitted quantity is estimated by fitting the even and the odd sequences separately.
 
 φ is not a parabola, and a quadratic fit misplaces the minimum of a cubic. `fit` is therefore used with degree 3 or 4
 and reports its residual. The search for the minimum is limited to the measured range, from a = 0 to the last point.
@@ -28,7 +28,7 @@ STEP_MULTIPLES = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
 """Step multiples a at which the loss is evaluated, in addition to 0."""
 
 TokenLosses = Callable[[Tensor, Tensor], Tensor]
-"""(tokens, targets) → per-target losses, all of the same shape. Values at ignored targets are arbitrary."""
+"""(tokens, targets) → per-token losses, all of the same shape. Values at ignored targets are arbitrary."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class LineFit:
 
     Attributes:
         coefficients: Coefficients of a, a², …
-        residual: RMS residual at the measured points, in nats per target.
+        residual: RMS residual at the measured points, in nats per token.
         end: Largest measured a.
     """
 
@@ -67,7 +67,10 @@ class LineFit:
 
     @property
     def stability_ratio(self) -> float:
-        """u'Hu / (-2 g'u) at θ; NaN for an ascent. Prefer the value from a gradient and an HVP if available."""
+        """Stability ratio u'Hu / (-2 g'u) at θ; NaN for an ascent. Above 1, a quadratic model predicts a higher loss.
+
+        The ratio is more accurate when computed from a gradient and a Hessian-vector product.
+        """
         return math.nan if self.is_ascent else self.curvature / (-2 * self.slope)
 
     @property
@@ -86,8 +89,8 @@ class Line:
 
     Attributes:
         points: Step multiples a, excluding 0, [points].
-        differences: Loss at a minus loss at 0, summed over each sequence's targets, [points, sequences] float64.
-        num_targets: Number of targets in each sequence, [sequences].
+        differences: Loss at a minus loss at 0, summed over each sequence's tokens, [points, sequences] float64.
+        num_targets: Number of tokens that each sequence contributes to the loss, [sequences].
     """
 
     points: np.ndarray
@@ -96,7 +99,7 @@ class Line:
 
     @property
     def changes(self) -> np.ndarray:
-        """φ(a), [points], nats per target."""
+        """φ(a), [points], nats per token."""
         return self.differences.sum(axis=1) / self.num_targets.sum()
 
     @property
@@ -121,15 +124,15 @@ def paired_errors(differences: np.ndarray, num_targets: np.ndarray) -> np.ndarra
     """Compute the standard error of the ratio estimator Σ d / Σ n over sequences.
 
     Args:
-        differences: d, [..., sequences].
-        num_targets: n, [sequences].
+        differences: Summed loss difference d of each sequence, [..., sequences].
+        num_targets: Number of tokens n in each sequence, [sequences].
     """
-    count, total = len(num_targets), num_targets.sum()
-    if count < 2:
+    num_sequences, total_tokens = len(num_targets), num_targets.sum()
+    if num_sequences < 2:
         return np.full(differences.shape[:-1], math.nan)
-    mean = differences.sum(axis=-1, keepdims=True) / total
+    mean = differences.sum(axis=-1, keepdims=True) / total_tokens
     squared_residuals = ((differences - mean * num_targets) ** 2).sum(axis=-1)
-    return np.sqrt(squared_residuals * count / (count - 1)) / total
+    return np.sqrt(squared_residuals * num_sequences / (num_sequences - 1)) / total_tokens
 
 
 def probe_line(
@@ -139,8 +142,8 @@ def probe_line(
 
     Args:
         objective: Provides the weights θ and the probe set.
-        direction: u, [D]: the update of the master weights, not of a half-precision copy.
-        losses: `token_losses` of the objective's model.
+        direction: u, [D]: the update of the master weights (not of a half-precision copy).
+        losses: Computes per-token losses with the objective's model; usually `model.token_losses`.
         points: Step multiples a, positive and increasing.
     """
     with objective.moving() as move:
@@ -148,9 +151,11 @@ def probe_line(
         for a in points:
             move(direction, a)
             sums.append(_sum_sequence_losses(objective, losses))
-    counts = [(batch.targets != IGNORE_INDEX).sum(dim=-1).flatten() for batch in objective.probe_set.batches]
+    token_counts = [(batch.targets != IGNORE_INDEX).sum(dim=-1).flatten() for batch in objective.probe_set.batches]
     baseline, *shifted = sums
-    return Line(np.asarray(points, dtype=np.float64), np.stack(shifted) - baseline, torch.cat(counts).cpu().numpy())
+    return Line(
+        np.asarray(points, dtype=np.float64), np.stack(shifted) - baseline, torch.cat(token_counts).cpu().numpy()
+    )
 
 
 @torch.no_grad()
@@ -165,7 +170,7 @@ def _sum_sequence_losses(objective: Objective, losses: TokenLosses) -> np.ndarra
 
 @dataclass(frozen=True)
 class BlockChanges:
-    """Loss changes φ(1), in nats per target, from updating parameter blocks separately and jointly.
+    """Loss changes φ(1), in nats per token, from updating parameter blocks separately and jointly.
 
     Attributes:
         blocks: Loss change for each block when only that block is updated.

@@ -51,7 +51,7 @@ class SpectralBalls:
     """Product of spectral-norm balls, for Muon: σ_1 ≤ radius for each named matrix, and all other tensors are 0.
 
     Args:
-        radii: Radius of each matrix, which is the spectral norm of its update at lr = 1. A bank (stack of matrices) has
+        radii: Radius of each matrix, which is the spectral norm of its update at lr = 1. A stack of matrices has
             one radius per matrix, [..., 1, 1].
     """
 
@@ -96,19 +96,22 @@ def norm_sharpness(
     """Maximize d'H d over a ball, from several starting points.
 
     Args:
+        hessian: H.
         ball: Unit ball of the optimizer's update norm.
         starts: Initial directions [D], such as the gradient or the maximizer at an earlier checkpoint.
+        random_starts: Number of random initial directions, tried after `starts`.
         tolerance: An ascent stops when the relative improvement of a step falls below this value.
         max_products: Maximum number of HVPs per starting point.
+        seed: Seed of the random initial directions.
         state: Updated in place after every HVP. Pass the dict of an interrupted call to resume it.
     """
-    search = {} if state is None else state
-    finished: list[list[float]] = search.setdefault("found", [])  # value and HVP count of each finished ascent
+    search_state = {} if state is None else state
+    finished: list[list[float]] = search_state.setdefault("found", [])  # value and HVP count of each finished ascent
     random_directions = (random_direction(hessian, seed, index) for index in range(random_starts))
     for start in islice(chain(starts, random_directions), len(finished), None):
-        _ascend(hessian, ball, start, tolerance, max_products, search)
-        del search["point"]  # delete before recording the result, in case of an interrupt between the two lines
-        finished.append([search["value"], search["products"]])
+        _ascend(hessian, ball, start, tolerance, max_products, search_state)
+        del search_state["point"]  # delete before recording the result, in case of an interrupt between the two lines
+        finished.append([search_state["value"], search_state["products"]])
     values = tuple(value for value, _ in finished)
     return NormSharpness(max(values), values, sum(int(num_hvps) for _, num_hvps in finished))
 
@@ -119,27 +122,30 @@ def dual_norm(ball: Ball, gradient: Tensor) -> float:
 
 
 def _ascend(
-    hessian: MatVec, ball: Ball, start: Tensor, tolerance: float, max_products: int, search: dict[str, Any]
+    hessian: MatVec, ball: Ball, start: Tensor, tolerance: float, max_products: int, search_state: dict[str, Any]
 ) -> None:
-    """Ascend to a local maximum, storing the current point, its HVP and its value in `search` after every HVP."""
-    if "point" not in search:
+    """Ascend to a local maximum, storing the current point, its HVP and its value in `search_state` after every HVP."""
+    if "point" not in search_state:
         point = ball.extreme_point(start)
         hvp = hessian(point)
         dots = {"value": dot(point, hvp), "squared": dot(point, point)}
-        search |= {"point": point, "product": hvp, "shift": 0.0, "products": 1, **dots}
-    point, hvp = search["point"].to(start), search["product"].to(start)
-    while search["products"] < max_products:
-        value, shift = search["value"], search["shift"]
+        search_state |= {"point": point, "product": hvp, "shift": 0.0, "products": 1, **dots}
+    point, hvp = search_state["point"].to(start), search_state["product"].to(start)
+    while search_state["products"] < max_products:
+        value, shift = search_state["value"], search_state["shift"]
         candidate = ball.extreme_point(torch.add(hvp, point, alpha=shift))
         if torch.equal(candidate, point):
             return
         candidate_hvp = hessian(candidate)
-        candidate_value, num_hvps = dot(candidate, candidate_hvp), search["products"] + 1
+        candidate_value, num_hvps = dot(candidate, candidate_hvp), search_state["products"] + 1
         if candidate_value < value:
-            search |= {"shift": max(2 * shift, (value - candidate_value) / search["squared"]), "products": num_hvps}
+            search_state |= {
+                "shift": max(2 * shift, (value - candidate_value) / search_state["squared"]),
+                "products": num_hvps,
+            }
             continue
         point, hvp = candidate, candidate_hvp
-        search |= {
+        search_state |= {
             "point": point,
             "product": hvp,
             "value": candidate_value,

@@ -1,7 +1,7 @@
 """Summary statistics of the Hessian quadratic form over a family of directions.
 
 For n directions v and the Hessian H, Σ v'Hv / n is the mean quadratic form, and Σ v'Hv / Σ |v|² is the mean Rayleigh
-quotient, weighted by squared norm. For Rademacher directions the mean Rayleigh quotient has the expectation tr H / D.
+quotient, weighted by squared norm. For random ±1 directions, this quotient has the expectation tr H / D.
 Dividing another family's quotient by this baseline therefore measures how strongly that family aligns with
 high-curvature directions.
 

@@ -1,15 +1,15 @@
 """Secant estimates of the curvature along an update, from two consecutive full-batch gradients at no extra cost.
 
-Let φ(a) = L(θ + a u) for the update u. The value and slope of φ are known at both ends: L_0 and L_1, s_0 = <G_0, u> and
-s_1 = <G_1, u>. Both ends must use the same loss, over the whole fixed set (the training data of a full-batch run),
-because the difference between two mini-batch gradients is mostly noise.
+Let φ(a) = L(θ + a u) for the update u. The losses L_0 and L_1 and the gradients G_0 and G_1 are known at both ends,
+and so are the slopes s_0 = <G_0, u> and s_1 = <G_1, u>. The two gradients must be computed on the same data, as in
+full-batch training, because the difference between two mini-batch gradients is mostly noise.
 
     s_1 - s_0 = ∫ u'H(θ + a u) u da            exact mean curvature along the update
     ρ = (s_1 - s_0) / (-2 s_0)                 stability ratio
 
 On a parabola, ρ is 1/2 if the step ends at the minimum and 1 if it ends at the initial loss. For gradient descent, ρ is
-lr / 2 times the curvature along the gradient. The cubic Hermite interpolant of the four values gives the minimizer
-a_star and the third derivative φ'''.
+lr / 2 times the curvature along the gradient. The cubic Hermite interpolant of the two losses and two slopes gives the
+minimizer a_star and the third derivative φ'''.
 """
 
 from __future__ import annotations

@@ -33,9 +33,14 @@ def relative_sharpness(
         hessian: H, at the weights that correspond to the optimizer state.
         scale: Diagonal of S, [D]. If it contains NaN, as for AdamW before its first update, the result is NaN and no
             Hessian-vector product is computed.
-        tolerance: Passed to `extreme_eigenvalues`, as are `max_products` and `seed`.
+        tolerance: Convergence threshold for the residual, relative to the largest absolute eigenvalue.
+        max_products: Maximum number of Hessian-vector products.
+        seed: Seed of the random initial vector.
         warm_start: Approximate eigenvectors to start from, such as those of the previous measurement.
         state: Lanczos state, updated in place. Pass the dict of an interrupted call to resume it.
+
+    Returns:
+        The eigenvalue (as `top[0]`) with convergence diagnostics, and a list that holds its eigenvector.
     """
     if scale.isnan().any():
         return Extremes((Ritz(math.nan, math.nan, math.nan),), (), 0, math.nan, False), []
@@ -46,6 +51,6 @@ def relative_sharpness(
         tolerance=tolerance,
         max_products=max_products,
         seed=seed,
-        known=warm_start,
-        standing=state,
+        known=warm_start,  # approximate eigenvectors
+        standing=state,  # state to resume from
     )

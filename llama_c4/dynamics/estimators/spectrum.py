@@ -46,8 +46,8 @@ class Estimate:
 
 def trace(operator: MatVec, *, samples: int, seed: int = 0) -> Estimate:
     """Estimate tr A with Hutchinson's estimator, using one matrix-vector product per sample."""
-    probes = (random_signs(operator, seed, index) for index in range(samples))
-    return Estimate.from_samples([dot(z, operator(z)) for z in probes])
+    random_vectors = (random_signs(operator, seed, index) for index in range(samples))
+    return Estimate.from_samples([dot(z, operator(z)) for z in random_vectors])
 
 
 @dataclass(frozen=True, eq=False)
@@ -83,20 +83,20 @@ def spectral_density(
     Costs samples · steps matrix-vector products and the memory for one basis of `steps` vectors. `state` is updated in
     place after every product. Pass the dict of an interrupted call to resume it.
     """
-    search = {} if state is None else state
-    done: list[tuple[Tensor, Tensor]] = search.setdefault("samples", [])
-    for index in range(len(done), samples):
+    search_state = {} if state is None else state
+    finished_samples: list[tuple[Tensor, Tensor]] = search_state.setdefault("samples", [])
+    for index in range(len(finished_samples), samples):
         lanczos = Lanczos(operator, random_signs(operator, seed, index), capacity=steps)
-        if "lanczos" in search:
-            lanczos.load_state_dict(search["lanczos"])
+        if "lanczos" in search_state:
+            lanczos.load_state_dict(search_state["lanczos"])
         while not lanczos.is_exhausted:
             lanczos.advance()
-            search["lanczos"] = lanczos.state_dict()
+            search_state["lanczos"] = lanczos.state_dict()
         quadrature = lanczos.quadrature()
         # Free the basis before allocating the next one. Do so before recording the sample, in case of an interrupt.
-        del search["lanczos"], lanczos
-        done.append(quadrature)
-    return SpectralDensity(tuple((nodes, weights) for nodes, weights in done), operator.size)
+        del search_state["lanczos"], lanczos
+        finished_samples.append(quadrature)
+    return SpectralDensity(tuple((nodes, weights) for nodes, weights in finished_samples), operator.size)
 
 
 def _gaussian_density(distance: Tensor, width: float) -> Tensor:

@@ -1,9 +1,9 @@
-"""Loss of every target (predicted token) in a set of data blocks (sequences of T targets), as an [M, T] array.
+"""Loss of every token in a set of sequences, as an [M, T] array.
 
-Row k is block k regardless of batching, so files from different updates can be compared target by target and joined
+Row k is sequence k regardless of batching, so files from different updates can be compared token by token and joined
 with the text.
 
-Notation: M = number of blocks, T = targets per block.
+Notation: M = number of sequences, T = tokens per sequence.
 """
 
 from __future__ import annotations
@@ -30,13 +30,15 @@ def token_losses(
     stop_requested: Callable[[], bool] = lambda: False,
     state: dict[str, Any] | None = None,
 ) -> np.ndarray:
-    """Compute the loss of every target, in the run's precision.
+    """Compute the loss of every token, in the run's precision.
 
     Weights, gradients, train/eval modes and random number generators are left unchanged.
 
     Args:
-        blocks: The M blocks to evaluate.
-        batch_size: Blocks per forward pass.
+        model: The model to evaluate.
+        blocks: The M sequences to evaluate.
+        batch_size: Sequences per forward pass.
+        runtime: Provides the device and the autocast context.
         stop_requested: Polled before every batch.
         state: If a stop is requested, the finished rows are stored in this dict. Pass the same dict again to resume.
 
@@ -50,12 +52,12 @@ def token_losses(
     finished_rows: np.ndarray = state["rows"].cpu().numpy() if state else losses[:0]
     losses[: len(finished_rows)] = finished_rows
     with preserve_state(model), runtime.autocast():
-        for first in range(len(finished_rows), len(blocks), batch_size):
+        for first_row in range(len(finished_rows), len(blocks), batch_size):
             if stop_requested():
                 if state is not None:
-                    state["rows"] = torch.from_numpy(losses[:first])
+                    state["rows"] = torch.from_numpy(losses[:first_row])
                 raise Stopped
-            rows = np.arange(first, min(first + batch_size, len(blocks)))
+            rows = np.arange(first_row, min(first_row + batch_size, len(blocks)))
             batch = blocks.gather(rows, device=runtime.device)
             losses[rows] = model.token_losses(batch.tokens, batch.targets).half().cpu().numpy()
     return losses

@@ -6,7 +6,12 @@ from llama_c4.config.schema import Cadence
 
 
 def is_due(cadence: Cadence, number: int) -> bool:
-    """Check whether to measure the update with this one-based number. Update 1 is measured at the initial weights."""
+    """Check whether to measure an update.
+
+    Args:
+        cadence: An interval in updates, "log" for updates 1, 2, 5, 10, 20, 50, …, or None for never.
+        number: One-based update number. Update 1 is measured at the initial weights.
+    """
     if cadence is None:
         return False
     if cadence == "log":

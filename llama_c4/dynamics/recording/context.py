@@ -60,13 +60,14 @@ class UpdateContext:
 
     Attributes:
         snapshot: The update being measured.
-        previous: The preceding update; None if it was not captured.
+        previous: The preceding update; None if the recorder did not copy it.
         micro_batches: Per-micro-batch gradient statistics; None if the engine does not expose separate gradients.
-        is_full_batch: True if every update differentiates the same loss.
+        is_full_batch: True if every update trains on the same data.
+        model: The model being trained.
         objective: The model's loss on the probe set.
         optimizer: Holds the optimizer state that produced the step.
         noise: Moving average of the gradient noise scale, which the noise statistic updates.
-        context_length: Targets (predicted tokens) per sequence.
+        context_length: Tokens per sequence.
         before_hvp: Hook to call before every Hessian-vector product (HVP) of an iterative estimator. It reports
             progress and raises `Stopped` if a stop was requested.
         hessian: HVP operator class.

@@ -2,10 +2,10 @@
 
     dynamics/scalars.jsonl                  one row per measured update
     dynamics/units.json                     units of the scalars
-    dynamics/probe_set_DIGEST.safetensors   tokens of the probe set
+    dynamics/probe_set_DIGEST.safetensors   the fixed batches on which loss and curvature are measured
     dynamics/arrays/update_00000123.npz     arrays of one update
-    gradients/, updates/update_….safetensors
-    token_losses/update_….npy
+    gradients/, updates/update_….safetensors    the gradient and the weight change of one update
+    token_losses/update_….npy               per-token losses at one update
 
 An update's files are written atomically and before its row. A resumed run deletes everything recorded after its
 checkpoint and measures those updates again, so each row appears exactly once.
@@ -72,8 +72,8 @@ class DynamicsFiles:
         if not self.scalars.exists():
             return 0
         self._scalars = JsonlSink(self.scalars)
-        updates = [from_line(line)["update"] for line in self.scalars.read_bytes().splitlines(keepends=True)]
-        self._scalars.rewind(sum(number <= last_update for number in updates))
+        recorded_updates = [from_line(line)["update"] for line in self.scalars.read_bytes().splitlines(keepends=True)]
+        self._scalars.rewind(sum(number <= last_update for number in recorded_updates))
         return self._scalars.rows
 
     def add_row(self, record: Record) -> None:
@@ -128,5 +128,5 @@ class DynamicsFiles:
 
 
 def has_dynamics_files(run_dir: Path) -> bool:
-    """Check whether any attempt of the run has written dynamics files."""
+    """Check whether the run folder contains dynamics files, including any from before a resume."""
     return any((run_dir / name).exists() for name in (SCALARS_FILE.parent, *FOLDERS))

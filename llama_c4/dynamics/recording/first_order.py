@@ -1,7 +1,8 @@
 """Per-update statistics based on gradients and losses: norms, gradient noise, line probes and singular values.
 
 A block is a group of parameters: one layer, or the whole model. A line probe evaluates the loss at several points along
-the update, on the probe set (fixed batches of training data).
+the update, on a fixed sample of training batches (the probe set). A secant estimates the curvature along an update from
+the full-batch gradients before and after it.
 
 Notation: D = number of parameters.
 """
@@ -39,7 +40,7 @@ from llama_c4.optim.weight_decay import compute_decay_rates
 def measure_norms(context: UpdateContext) -> StatisticResult:
     """Measure the norms of the gradient, the update and the weights.
 
-    If the previous update is available, also measure cosine similarities to it and, in full-batch runs, the secant.
+    If the previous update is available, also measure cosine similarities to it and, in full-batch runs, its secant.
     """
     layout, snapshot, previous = context.layout, context.snapshot, context.previous
     vectors = {"grad": snapshot.gradient, "update": context.weight_delta, "weight": context.weights}
@@ -129,7 +130,7 @@ def _build_secant_scalars(secant: Secant) -> dict[str, float]:
 
 
 def measure_noise(context: UpdateContext) -> StatisticResult:
-    """Measure the gradient noise scale and the anti-aligned fraction.
+    """Measure the gradient noise scale and the fraction of micro-batch gradients that oppose the previous gradient.
 
     Uses the update's micro-batches if the engine exposes them, and the batches of the probe set otherwise.
     """
@@ -148,9 +149,10 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
         if block == WHOLE_MODEL:
             context.noise.add(scale)
         scalars |= _build_noise_scale_scalars(scale, block)
-        if micro_batches is context.micro_batches:  # G is the exact gradient of the update's data: no bias correction
-            key, square = format_key("gns/b_simple_of_set", block), squared_mean or math.nan
-            scalars |= {key: scale.trace / square, f"{key}_error": scale.trace_error / square}
+        # Also report the noise scale relative to this update's exact gradient, which needs no bias correction.
+        if micro_batches is context.micro_batches:
+            key, denominator = format_key("gns/b_simple_of_set", block), squared_mean or math.nan
+            scalars |= {key: scale.trace / denominator, f"{key}_error": scale.trace_error / denominator}
     scalars |= {
         "gns/b_simple_sequences": scalars["gns/b_simple"] / context.context_length,
         "gns/b_simple_average": context.noise.b_simple,
@@ -191,17 +193,17 @@ def _build_noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float
 
 def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStats, Tensor]:
     """Treat the probe set's batches as micro-batches, and return their statistics and mean gradient [D]."""
-    objective, rows, total = context.objective, MicroBatchRows(), context.objective.zeros()
-    previous = None if context.previous is None else context.layout.views(context.previous.gradient)
+    objective, rows, mean_gradient = context.objective, MicroBatchRows(), context.objective.zeros()
+    previous_gradient = None if context.previous is None else context.layout.views(context.previous.gradient)
     for index, batch in enumerate(objective.probe_set.batches):
         with torch.enable_grad():
             loss = context.model.loss_sum(batch.tokens, batch.targets)
             gradients = torch.autograd.grad(loss, objective.parameters)
-        rows.add(index, gradients, loss, batch.num_targets, previous)
-        objective.add(total, gradients, over=objective.probe_set.num_targets)
+        rows.add(index, gradients, loss, batch.num_targets, previous_gradient)
+        objective.add(mean_gradient, gradients, over=objective.probe_set.num_targets)
     micro_batches = rows.compute_stats()
     assert micro_batches is not None
-    return micro_batches, total
+    return micro_batches, mean_gradient
 
 
 # --- line probes ------------------------------------------------------------------------------------------------------
@@ -212,23 +214,23 @@ def measure_line(context: UpdateContext) -> StatisticResult:
     return summarize_line(probe_line(context.objective, context.weight_delta, context.model.token_losses))
 
 
-def summarize_line(probe: Line, block: str = WHOLE_MODEL) -> StatisticResult:
+def summarize_line(line: Line, block: str = WHOLE_MODEL) -> StatisticResult:
     """Convert a line probe along one block's update to scalars and arrays."""
-    cubic = probe.fit(3)
-    full_step = list(probe.points).index(1.0)
+    cubic = line.fit(3)
+    full_step_index = list(line.points).index(1.0)
     scalars = {
-        **_fit_with_error(probe, "line/a_star", lambda fit: fit.a_star),
-        **_fit_with_error(probe, "line/slope", lambda fit: fit.slope),
-        **_fit_with_error(probe, "line/curvature", lambda fit: fit.curvature),
-        **_fit_with_error(probe, "line/stability_ratio", lambda fit: fit.stability_ratio),
-        **_fit_with_error(probe, "line/a_star_quartic", lambda fit: fit.a_star, degree=4),
+        **_fit_with_error(line, "line/a_star", lambda fit: fit.a_star),
+        **_fit_with_error(line, "line/slope", lambda fit: fit.slope),
+        **_fit_with_error(line, "line/curvature", lambda fit: fit.curvature),
+        **_fit_with_error(line, "line/stability_ratio", lambda fit: fit.stability_ratio),
+        **_fit_with_error(line, "line/a_star_quartic", lambda fit: fit.a_star, degree=4),
         "line/residual": cubic.residual,
         "line/ascent": float(cubic.is_ascent),
         "line/beyond_grid": float(cubic.is_beyond_grid),
-        "line/change": float(probe.changes[full_step]),
-        "line/change_error": float(probe.errors[full_step]),
+        "line/change": float(line.changes[full_step_index]),
+        "line/change_error": float(line.errors[full_step_index]),
     }
-    arrays = {"line/points": probe.points, "line/changes": probe.changes, "line/errors": probe.errors}
+    arrays = {"line/points": line.points, "line/changes": line.changes, "line/errors": line.errors}
     return StatisticResult(
         {_add_block_to_key(key, block): value for key, value in scalars.items()},
         {format_key(key, block): values for key, values in arrays.items()},
@@ -241,11 +243,11 @@ def _add_block_to_key(key: str, block: str) -> str:
 
 
 def _fit_with_error(
-    probe: Line, key: str, statistic: Callable[[LineFit], float], *, degree: int = 3
+    line: Line, key: str, statistic: Callable[[LineFit], float], *, degree: int = 3
 ) -> dict[str, float]:
-    if len(probe.num_targets) < 2:
-        return {key: statistic(probe.fit(degree))}
-    estimate = probe.split_half(lambda half: statistic(half.fit(degree)))
+    if len(line.num_targets) < 2:
+        return {key: statistic(line.fit(degree))}
+    estimate = line.split_half(lambda half: statistic(half.fit(degree)))
     return {key: estimate.value, f"{key}_error": estimate.error}
 
 
@@ -266,8 +268,8 @@ def measure_blocks(context: UpdateContext) -> StatisticResult:
 def measure_singular_values(context: UpdateContext) -> StatisticResult:
     """Measure the singular values of the weight, gradient and update matrices.
 
-    Scalars are averaged over the matrices with the same role across layers, or over the matrices in a bank (a parameter
-    that stacks several matrices).
+    Scalars are averaged over the matrices with the same role across layers, or over the matrices that are stacked in
+    one parameter.
     """
     vectors = {"weight": context.weights, "grad": context.snapshot.gradient, "update": context.weight_delta}
     scalars: dict[str, float] = {}
@@ -287,9 +289,10 @@ def measure_singular_values(context: UpdateContext) -> StatisticResult:
 
 
 def _iter_matrices(context: UpdateContext, vector: Tensor, name: str) -> Iterator[Tensor]:
-    """Yield the named tensor of a flat vector [D] if it is a matrix, or the used matrices [K, m, n] if it is a bank.
+    """Yield the matrices of one named parameter in a flat vector [D].
 
-    In a model with banks (stacked matrices), the other 2D tensors are lookup tables and are skipped.
+    Some models stack several matrices in one parameter (a bank). For a bank, this yields its K used matrices as one
+    tensor, [K, m, n]. In such a model, the other 2D parameters are lookup tables and are skipped.
     """
     banks, tensor = context.model.banks, context.layout.view(vector, name)
     if name in banks:

@@ -19,7 +19,7 @@ class MicroBatchStats:
     """Gradient statistics with one row per micro-batch, in order. Micro-batches without valid targets are omitted.
 
     Attributes:
-        num_targets: Number of targets (predicted tokens) w_i, [n].
+        num_targets: Number of tokens in the loss, [n].
         losses: Mean loss, [n].
         squared_norms: Per-tensor |g_i|², where g_i is the gradient of the mean loss, [n, tensors].
         alignments: Per-tensor inner product of g_i with the previous update's gradient, [n, tensors]; NaN if that
@@ -36,7 +36,7 @@ class MicroBatchStats:
 
 
 class MicroBatchRows:
-    """Collector for one update's rows. It has a `state_dict` because a checkpoint may be saved mid-update."""
+    """Collects one row of statistics per micro-batch. It has a `state_dict` because checkpoints can be mid-update."""
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[int, Tensor]] = {}
@@ -55,17 +55,17 @@ class MicroBatchRows:
             index: Position in the update. An existing row with this index is replaced.
             gradients: Per-tensor gradients of the summed loss.
             loss_sum: Summed loss, a scalar.
-            num_targets: w_i.
+            num_targets: Number of tokens in the loss.
             previous_gradient: Per-tensor gradient of the previous update.
         """
         flat_gradients = [g.detach().double().flatten() for g in gradients]
-        squares = torch.stack([g @ g for g in flat_gradients])
-        dots = torch.full_like(squares, torch.nan)
+        squared_norms = torch.stack([g @ g for g in flat_gradients])
+        dots = torch.full_like(squared_norms, torch.nan)
         if previous_gradient is not None:
             dots = torch.stack(
                 [g @ previous.double().flatten() for g, previous in zip(flat_gradients, previous_gradient, strict=True)]
             )
-        row = torch.cat((loss_sum.detach().double().reshape(1), squares, dots))
+        row = torch.cat((loss_sum.detach().double().reshape(1), squared_norms, dots))
         self._rows[index] = (num_targets, row)
 
     def clear(self) -> None:
@@ -75,22 +75,22 @@ class MicroBatchRows:
     def compute_stats(self) -> MicroBatchStats | None:
         """Return the statistics of the whole update, or None if the engine reported no micro-batches.
 
-        The table is empty if rows are missing because noise measurement was enabled mid-update.
+        If the measurement was enabled mid-update, some micro-batches are missing and the statistics are empty.
         """
         rows = self._rows
         if not rows:
             return None
         if sorted(rows) != list(range(len(rows))):
             return MicroBatchStats(np.zeros(0, int), np.zeros(0), np.zeros((0, 0)), np.zeros((0, 0)))
-        counts = np.array([rows[index][0] for index in range(len(rows))])
-        table = torch.stack([rows[index][1] for index in range(len(rows))]).cpu().numpy()[counts > 0]
-        counts = counts[counts > 0]
-        squares, dots = np.split(table[:, 1:], 2, axis=1)
-        divisor = counts[:, None].astype(np.float64)
-        return MicroBatchStats(counts, table[:, 0] / counts, squares / divisor**2, dots / divisor)
+        token_counts = np.array([rows[index][0] for index in range(len(rows))])
+        table = torch.stack([rows[index][1] for index in range(len(rows))]).cpu().numpy()[token_counts > 0]
+        token_counts = token_counts[token_counts > 0]
+        squared_norms, dots = np.split(table[:, 1:], 2, axis=1)
+        divisor = token_counts[:, None].astype(np.float64)
+        return MicroBatchStats(token_counts, table[:, 0] / token_counts, squared_norms / divisor**2, dots / divisor)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return each row's index and target count ("places"), and the stacked rows (None if there are none)."""
+        """Return each row's index and token count ("places"), and the stacked rows (None if there are none)."""
         rows = [row for _, row in self._rows.values()]
         return {
             "places": [(index, num_targets) for index, (num_targets, _) in self._rows.items()],

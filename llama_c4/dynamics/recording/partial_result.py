@@ -1,8 +1,8 @@
 """Progress of a measurement with many Hessian-vector products, so that an interrupted run resumes mid-measurement.
 
-A measurement consists of several searches (iterative estimators). We store the results of the finished searches and the
-state of the active search. That state is a dict of plain values and tensors, which the search updates in place and
-resumes from.
+A measurement consists of several searches: iterative computations such as a Lanczos run. We store the results of the
+finished searches and the state of the active search. That state is a dict of plain values and tensors, which the search
+updates in place and resumes from.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from llama_c4.config.formatting import format_duration
 
 FIRST_SECONDS, NEXT_SECONDS = 10.0, 60.0
-"""Delay before the first progress message, and the interval between later messages."""
+"""Seconds until the first progress message, and seconds between later messages."""
 
 
 class MeasurementProgress:

@@ -67,7 +67,7 @@ STATISTICS: dict[str, Statistic] = {
     "spectrum": measure_spectrum,
     "singular_values": measure_singular_values,
 }
-"""Statistic for each `dynamics.*` setting, in the order of the keys in a row."""
+"""Statistic for each `dynamics.*` setting, in the order of the keys in a row of scalars.jsonl."""
 FILE_SETTINGS = ("gradients", "updates", "token_losses")
 """The `dynamics.*` settings that write a file instead of scalars."""
 AVERAGE_DECAY = 0.9
@@ -79,13 +79,12 @@ class RunContext:
     """Dependencies that the run provides to the recorder.
 
     Attributes:
-        probe_set: Returns the probe set: the fixed batches for loss and curvature measurements. They are also used for
-            gradient noise if the engine does not expose micro-batch gradients.
+        probe_set: Returns the fixed batches on which loss and curvature are measured. They are also used for gradient
+            noise if the training engine does not expose micro-batch gradients.
         optimizer: The training optimizer.
-        is_full_batch: True if every update differentiates the same loss, over the whole fixed set (a fixed training
-            subset).
-        token_losses: Computes a model's per-token losses on the fixed set, [sequences, tokens], resuming from the given
-            state.
+        is_full_batch: True if every update trains on the same data.
+        token_losses: Computes a model's per-token losses on the run's fixed training subset (`data.fixed_tokens`),
+            [sequences, tokens], resuming from the given state.
         stop_requested: Polled between statistics and before each Hessian-vector product of an iterative estimator.
         pause_training_timer: Returns a context manager whose duration is excluded from the training time.
     """
@@ -102,7 +101,7 @@ class DynamicsRecorder:
     """Implementation of the training loop's `Recorder` protocol.
 
     Attributes:
-        num_rows_written: Number of lines in scalars.jsonl over all attempts of the run, up to the current position.
+        num_rows_written: Number of lines in scalars.jsonl so far, including those written before a resume.
     """
 
     def __init__(self, config: DynamicsConfig, model: LanguageModel, files: DynamicsFiles, run: RunContext) -> None:
@@ -126,18 +125,18 @@ class DynamicsRecorder:
         """Delete measurements after the restored position, and warn if earlier rows are missing.
 
         Args:
-            progress: Restored training position.
+            progress: Restored training position. `progress.observed` is the last update whose callbacks have run.
             log: Receives warnings and progress messages.
             show: Receives every new row.
         """
-        if (rows := self._files.truncate(progress.observed)) < self.num_rows_written:
+        if (num_rows := self._files.truncate(progress.observed)) < self.num_rows_written:
             log(
                 f"warning: {self._files.scalars} is missing measurements up to update {progress.observed} (found "
-                f"{rows} of {self.num_rows_written} rows). They will not be measured again. "
+                f"{num_rows} of {self.num_rows_written} rows). They will not be measured again. "
                 f"If you have a copy, prepend the "
                 "missing rows after the run has finished."
             )
-        self.num_rows_written = max(self.num_rows_written, rows)  # older checkpoints do not store the row count
+        self.num_rows_written = max(self.num_rows_written, num_rows)  # older checkpoints do not store the row count
         self._progress, self._show, self._warn = MeasurementProgress(log), show, log
 
     # --- during an update ---------------------------------------------------------------------------------------------
@@ -145,14 +144,14 @@ class DynamicsRecorder:
     def should_observe(self, update: Update) -> bool:
         """Check whether to capture an update, which is necessary if this update or the next may be measured.
 
-        Cosine similarities and secants compare a measured update with its predecessor.
+        Cosine similarities and secant curvature estimates compare a measured update with its predecessor.
         """
         return bool(
             self._list_possible_measurements(update.number) or self._list_possible_measurements(update.number + 1)
         )
 
     def _list_possible_measurements(self, number: int) -> list[str]:
-        """List the settings that are scheduled for this update or that an event could trigger."""
+        """List the settings that are scheduled for this update or that an event (a loss spike, say) could trigger."""
         events = self._config.on_event
         return [
             name
@@ -249,8 +248,8 @@ class DynamicsRecorder:
                 ):
                     for name in pending:
                         self._raise_if_stopped()
-                        steps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
-                        self._progress.begin(f"{name} of update {snapshot.number}", steps=steps)
+                        num_hvps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
+                        self._progress.begin(f"{name} of update {snapshot.number}", steps=num_hvps)
                         with self._timed(name), self._skip_on_error(name, snapshot.number, failed):
                             self._results[name] = STATISTICS[name](context)
             if "token_losses" in names:
@@ -307,8 +306,8 @@ class DynamicsRecorder:
 
     def _write_files(self, snapshot: Snapshot, names: Collection[str], arrays: dict[str, np.ndarray]) -> None:
         if arrays:
-            tensors = np.array(list(self._layout.slices))
-            self._files.write_arrays(snapshot.number, {"tensors": tensors, **arrays})
+            tensor_names = np.array(list(self._layout.slices))
+            self._files.write_arrays(snapshot.number, {"tensors": tensor_names, **arrays})
         dtype = getattr(torch, self._config.stored_dtype)
         for name, folder, vector in (
             ("gradients", GRADIENTS_FOLDER, snapshot.gradient),
@@ -360,7 +359,7 @@ class DynamicsRecorder:
         self._seconds[name] = self._seconds.get(name, 0.0) + time.perf_counter() - start
 
     def seconds(self) -> dict[str, float]:
-        """Return the seconds spent on each statistic, summed over all attempts up to their last checkpoints."""
+        """Return the seconds spent on each statistic, including the time up to each checkpoint that was resumed."""
         return dict(self._seconds)
 
     def state_dict(self) -> dict[str, Any]:

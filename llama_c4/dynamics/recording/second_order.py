@@ -1,8 +1,9 @@
-"""Per-update statistics that need Hessian-vector products (HVPs) on the probe set.
+"""Per-update statistics that need Hessian-vector products (HVPs).
 
-The probe set consists of fixed batches of training data. Directional curvature is a mean over these batches, so the two
-halves of the set give both the full value and a split-half error without extra HVPs. An extreme eigenvalue is not a
-mean, so it is computed on the full set and again on each half.
+They are measured on a fixed sample of training batches (the probe set). The sampling error of a statistic is estimated
+as half the difference between its values on the two halves of the set (the split-half error). Directional curvature is
+a mean over batches, so the halves give both the full value and its error without extra HVPs. An extreme eigenvalue is
+not a mean, so it is computed on the full set and again on each half.
 """
 
 from __future__ import annotations
@@ -78,8 +79,8 @@ def measure_block_curvature(context: UpdateContext) -> Scalars:
 
     def derive_scalars(values: Mapping[str, float]) -> Scalars:
         within = {format_key("curv/within", block): values[block] for block in layer_updates}
-        total = values[""]
-        return within | {"curv/cross_share": 1 - math.fsum(within.values()) / total if total else math.nan}
+        full_form = values[""]
+        return within | {"curv/cross_share": 1 - math.fsum(within.values()) / full_form if full_form else math.nan}
 
     return _measure_on_halves(context, compute_forms, derive_scalars) | {
         "curv/within_hessian_products": 1.0 + len(layer_updates)
@@ -97,15 +98,15 @@ def _measure_on_halves(
         return derive_scalars(compute_forms(context.objective))
     halves = probe_set.halves()
     half_forms = [compute_forms(Objective(context.model, half)) for half in halves]
-    weights = [half.num_targets / probe_set.num_targets for half in halves]
-    whole = derive_scalars(
-        {key: sum(w * f[key] for w, f in zip(weights, half_forms, strict=True)) for key in half_forms[0]}
+    half_weights = [half.num_targets / probe_set.num_targets for half in halves]
+    full_scalars = derive_scalars(
+        {key: sum(w * f[key] for w, f in zip(half_weights, half_forms, strict=True)) for key in half_forms[0]}
     )
-    return _add_split_half_errors(whole, *map(derive_scalars, half_forms))
+    return _add_split_half_errors(full_scalars, *map(derive_scalars, half_forms))
 
 
-def _add_split_half_errors(whole: Scalars, even: Scalars, odd: Scalars) -> Scalars:
-    return whole | {f"{key}_error": abs(even[key] - odd[key]) / 2 for key in whole}
+def _add_split_half_errors(full: Scalars, even: Scalars, odd: Scalars) -> Scalars:
+    return full | {f"{key}_error": abs(even[key] - odd[key]) / 2 for key in full}
 
 
 def measure_sharpness(context: UpdateContext) -> StatisticResult:
@@ -122,7 +123,7 @@ def measure_sharpness(context: UpdateContext) -> StatisticResult:
 
 
 def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars, Scalars]:
-    """Run all sharpness searches, and return their estimates and their convergence diagnostics separately."""
+    """Run the four iterative sharpness estimators, and return (estimates, convergence diagnostics)."""
     hessian = HookedOperator(context.hessian(objective), context.before_hvp)
     scalars, diagnostics = Scalars(), {HVP_COUNT_KEY: 0.0}
     for search in (_extremes, _relative, _preconditioned, _norm):
@@ -136,6 +137,7 @@ def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars
 
 
 def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
+    """Measure the largest and the smallest Hessian eigenvalue with the Lanczos algorithm."""
     extremes, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
     top, bottom = extremes.top[0], extremes.bottom[0]
     return {
@@ -171,9 +173,9 @@ def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, sta
 
 
 def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
-    """Measure the preconditioned sharpness if the parameters differ in learning rate or momentum.
+    """Measure the top eigenvalue of the preconditioned Hessian if the parameters differ in learning rate or momentum.
 
-    Otherwise `_relative` derives it from the relative sharpness, and this returns {}.
+    If they all share these values, this returns {}, and `_relative` derives the eigenvalue from its own result.
     """
     scale = compute_preconditioner_factor(context.optimizer, objective.parameters)
     if not isinstance(scale, Tensor):
@@ -189,7 +191,7 @@ def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVe
 def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
     """Measure the generalized sharpness under the optimizer's norm. Returns {} except for sign descent and Muon.
 
-    Uses the gradient on the probe set, to match the Hessian.
+    The gradient is computed on the probe set, like the Hessian.
     """
     ball = build_norm_ball(context.optimizer, context.layout, objective.parameters)
     if ball is None:
@@ -237,11 +239,11 @@ def build_norm_ball(
 
     Returns None for optimizers other than sign descent and Muon.
     """
-    semantics = {group["semantics"].split("/")[0] for group in optimizer.param_groups if "semantics" in group}
-    if semantics == {"sign"}:
+    update_rules = {group["semantics"].split("/")[0] for group in optimizer.param_groups if "semantics" in group}
+    if update_rules == {"sign"}:
         return Cube()
-    if isinstance(optimizer, MatrixOptimizer) and semantics == {"muon"}:
+    if isinstance(optimizer, MatrixOptimizer) and update_rules == {"muon"}:
         radii = optimizer.step_sizes()
-        names = zip(layout.slices, parameters, strict=True)
-        return SpectralBalls(layout, {name: radii[p] for name, p in names if p in radii})
+        named_parameters = zip(layout.slices, parameters, strict=True)
+        return SpectralBalls(layout, {name: radii[p] for name, p in named_parameters if p in radii})
     return None

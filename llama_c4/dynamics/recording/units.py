@@ -1,6 +1,6 @@
 """Units of the values in dynamics/scalars.jsonl.
 
-Weights are dimensionless, so gradients and curvature have the unit of the loss.
+Weights are dimensionless, so gradients and curvature have the unit of the loss. A "target" is a predicted token.
 """
 
 from __future__ import annotations

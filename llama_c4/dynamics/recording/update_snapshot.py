@@ -23,7 +23,7 @@ class Snapshot:
 
     Attributes:
         number: One-based update number.
-        targets: Number of targets (predicted tokens) consumed before the update.
+        targets: Number of training tokens consumed before the update.
         lr: Learning rate.
         loss: Mean loss over the update's batch, before the step.
         gradient: Gradient of `loss` before clipping, [D].
