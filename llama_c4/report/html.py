@@ -74,9 +74,11 @@ def write_page(
 
     Args:
         runs: One or more runs, best first.
+        out: The HTML file.
         title: Page title; defaults to the run's name or the number of runs.
         front: HTML to insert at the top of the page, below the title.
-        is_ranked: Whether `front` already contains a ranking of the recipes (configurations apart from their seeds).
+        is_ranked: Whether `front` already contains a ranking of the configurations.
+        formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
 
     Raises:
         TrainingError: The files cannot be written.
@@ -185,6 +187,7 @@ def _render_header(title: str, runs: Sequence[RunSummary]) -> Markup:
 def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
     alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
     alerts += [_describe_diverged_workers(run) for run in runs if run.diverged_workers]
+    # `faults` holds the error messages about corrupt files.
     alerts += [f"Corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.faults]
     if len(alerts) > MAX_ALERTS:
         alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
@@ -201,6 +204,7 @@ def _describe_failure(run: RunSummary) -> str:
 
 
 def _describe_diverged_workers(run: RunSummary) -> str:
+    """Name the model replicas (workers) that diverged in a simulated decentralized run."""
     workers = ", ".join(map(str, run.diverged_workers))
     return (
         f"{formatting.escape_control_characters(run.name)}: diverged workers: {workers}; "

@@ -1,4 +1,8 @@
-"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and resume history."""
+"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and resume history.
+
+`targets` counts training tokens, the subset loss is the latest loss on a fixed subset of the validation split, and a
+run's `lineage` has one entry per start or resume.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +57,12 @@ def render_legend_key(index: int) -> Markup:
 
 def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
-    evaluation = run.evaluated or run.headline
+    evaluation = run.evaluated or run.headline  # `llama-c4 evaluate` result, or else the last validation
     scope = "full validation split" if run.final_loss is not None else "latest validation subset"
     if run.evaluated:
         scope = f"full validation split, from `llama-c4 evaluate` after update {run.evaluated.get('update')}"
-    non_embedding = run.environment.get("non_embedding_parameters")
-    training, elapsed = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
+    non_embedding_parameters = run.environment.get("non_embedding_parameters")
+    training_seconds, elapsed_seconds = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
         ("loss", formatting.format_loss(evaluation.get("loss")), f"nats per target, {scope}"),
         ("perplexity", formatting.format_compact(evaluation.get("perplexity")), scope),
@@ -71,13 +75,13 @@ def render_metric_cards(run: RunSummary) -> Markup:
         (
             "parameters",
             formatting.format_compact(run.num_parameters),
-            f"unique; {formatting.format_compact(non_embedding)} without the embedding",
+            f"unique; {formatting.format_compact(non_embedding_parameters)} without the embedding",
         ),
         ("throughput", formatting.format_compact(run.rate), "targets per second, median over windows"),
         ("peak memory", formatting.format_memory(run.peak_memory_bytes), "during training"),
-        ("time", format_duration(training), f"training; {format_duration(elapsed)} in total"),
+        ("time", format_duration(training_seconds), f"training; {format_duration(elapsed_seconds)} in total"),
     ]
-    if losses := run.worker_losses:
+    if losses := run.worker_losses:  # one per model replica, in simulated decentralized training
         loss_range = (
             f"packed; losses from {formatting.format_loss(min(losses))} to {formatting.format_loss(max(losses))}"
         )
@@ -157,7 +161,7 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
             render_state_badge(run),
             f" {formatting.escape_control_characters(str(message))}" if message else "",
         ),
-        element("p.muted", formatting.escape_control_characters(str(run.place))),
+        element("p.muted", formatting.escape_control_characters(str(run.place))),  # the run's folder
         EMPTY_MARKUP if is_only_run else render_metric_cards(run),
         element("h3", "How to reproduce"),
         _render_reproduction(run),
@@ -175,7 +179,7 @@ def _render_collapsed(title: str, content: Markup) -> Markup:
 
 def _render_reproduction(run: RunSummary) -> Markup:
     """Render the commands that prepare the data and repeat the run under a new name."""
-    if run.published is not None and is_foreign(run.published):
+    if run.published is not None and is_foreign(run.published):  # trained by another program
         return element("p.muted", "Use the program that trained this run.")
     try:
         overrides = to_overrides(load_config(run.path))
@@ -221,7 +225,7 @@ def _render_settings(run: RunSummary) -> Markup:
 
 
 def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
-    """Render a setting's kind and docstring from the current schema."""
+    """Render a setting's kind (such as whether it affects the results) and docstring from the current schema."""
     leaf = leaves().get(to_schema_key(key))
     kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
     return element("td", kind), element("td.muted", doc)

@@ -1,4 +1,8 @@
-"""Render the report's table of recipes (configurations apart from their seeds), with mean losses and their CIs."""
+"""Render the report's table of configurations, with their mean losses across seeds and confidence intervals.
+
+In names and output, `recipe` means a configuration apart from its seeds. The subset loss is measured on a fixed subset
+of the validation split.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +21,21 @@ MAX_ROWS = 50
 
 
 def _get_final_subset_loss(run: RunSummary) -> float | None:
+    """Return the latest subset loss if the run has trained on all its tokens."""
     return run.subset_loss if run.targets == run.total_targets else None
 
 
 def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
-    """Render one row per recipe, best first; empty if no recipe has several finished seeds."""
+    """Render one row per configuration, best first; empty if no configuration has several finished seeds."""
     recipes = group_by_recipe(runs)
-    has_final = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
-    get_loss, name = (get_final_loss, "final loss") if has_final else (_get_final_subset_loss, "subset loss")
+    has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
+    get_loss, loss_heading = (
+        (get_final_loss, "final loss") if has_final_loss else (_get_final_subset_loss, "subset loss")
+    )
     ranking = rank_recipes({recipe.label: recipe.collect_losses(get_loss) for recipe in recipes})
     if all(entry.seeds == 1 for entry in ranking.entries):
         return EMPTY_MARKUP
-    columns = {name: {entry.recipe: entry for entry in ranking.entries}}
+    columns = {loss_heading: {entry.recipe: entry for entry in ranking.entries}}
     if any(run.training_sample_loss is not None for run in runs):
         columns["training sample"] = _rank_by(recipes, lambda run: run.training_sample_loss)
         columns["min subset loss"] = _rank_by(recipes, lambda run: run.best_subset_loss)
@@ -41,14 +48,14 @@ def _rank_by(recipes: Sequence[RecipeRuns], get_loss: Callable[[RunSummary], flo
 
 
 def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[str, RankingEntry]]) -> Markup:
-    """Render one row per recipe with the settings that differ, sorted by the first loss column."""
-    (name, main_entries), *other_columns = columns.items()
+    """Render one row per configuration with the settings that differ, sorted by the first loss column."""
+    (loss_heading, main_entries), *other_columns = columns.items()
     order = {recipe: index for index, recipe in enumerate(main_entries)}
     keys = find_differing_keys(
         [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for r in recipes]
     )
     headings = [element("th", key) for key in keys]
-    headings += [element("th.number", name), element("th", "may be the best"), element("th.number", "Δ loss")]
+    headings += [element("th.number", loss_heading), element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", heading) for heading in (*(heading for heading, _ in other_columns), "seeds")]
     rows = []
     for recipe in sorted(recipes, key=lambda recipe: order.get(recipe.label, len(order))):
@@ -73,6 +80,6 @@ def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[s
 def _format_seed_counts(recipe: RecipeRuns) -> str:
     """Format the number of runs, and how many of them diverged or are unfinished."""
     diverged = sum(run.is_diverged for run in recipe.runs)
-    unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)
+    unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)  # `draw` is a run's seeds
     parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
     return ", ".join(filter(None, [formatting.format_integer(len(recipe.runs)), *parts]))

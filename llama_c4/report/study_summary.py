@@ -1,6 +1,7 @@
 """The study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
 
-A study is a set of runs with comparable losses, and a recipe is a configuration apart from its seeds.
+A study is a set of runs with comparable losses, and a campaign is a multi-stage sweep. In names and output,
+`recipe` means a configuration apart from its seeds, and `noise` means seed variance.
 
 Backticks in the generated text delimit code spans, so `_escape_backticks` replaces them in user-supplied text.
 """
@@ -39,7 +40,7 @@ from llama_c4.studies.table_formats import Cell, Number, Table
 MAX_EFFECT_ROWS = 12
 """Maximum number of table rows. The JSON output has all rows."""
 MAX_LISTED_NAMES = 5
-"""Maximum number of recipes, runs or settings listed in one line."""
+"""Maximum number of configurations, runs or settings listed in one line."""
 IMPORTANT_KEYS = (
     *("model.name", "data.name", "training.total_tokens", "training.tokens_per_parameter", "training.batch_tokens"),
     *("model.context_length", "optim.name", "optim.lr", "lr_schedule.name", "optim.weight_decay", "optim.beta2"),
@@ -66,11 +67,12 @@ def read_studies(folder: Path, *, noise: float | None = None, paired: bool | Non
     """Read the studies below a folder: one per corpus and, for a campaign, per stage.
 
     Args:
-        noise: Known sd across seeds, which replaces the estimates.
-        paired: Force paired or unpaired tests.
+        folder: A folder of runs, or a campaign's folder.
+        noise: Known standard deviation across seeds, which replaces the estimates.
+        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
 
     Raises:
-        CheckpointError: The folder has neither runs nor a preregistered question.
+        CheckpointError: The folder has neither runs nor a research question registered with `--ask`.
     """
     runs = scan(folder)
     if not runs and read_question(folder) is None:
@@ -84,15 +86,15 @@ def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> l
     if is_campaign:
         runs = sorted(runs, key=lambda run: str(run.lineage[0].get("time")) if run.lineage else "")
     corpora = group_by_corpus(runs)
-    corpus = (
+    corpus_by_path = (
         {run.path: name for name, corpus_runs in corpora.items() for run in corpus_runs} if len(corpora) > 1 else {}
     )
 
     def group(run: RunSummary) -> str:
         stage = f"stage {run.path.parent.name}" if is_campaign else ""
-        return ", ".join(filter(None, (stage, corpus.get(run.path, ""))))
+        return ", ".join(filter(None, (stage, corpus_by_path.get(run.path, ""))))
 
-    return group_into_studies(runs, group=group, share_noise=not corpus)  # seed variance depends on the corpus
+    return group_into_studies(runs, group=group, share_noise=not corpus_by_path)  # seed variance depends on the corpus
 
 
 # --- prose ------------------------------------------------------------------------------------------------------------
@@ -124,6 +126,7 @@ def describe_study(study: Study) -> Iterator[tuple[str, str]]:
 def _describe_best(study: Study) -> str:
     ranking = study.ranking
     best, *others = ranking.entries
+    # `reach` is the half-width of the mean's 95% confidence interval (CI).
     interval = "" if best.reach is None else f", 95% CI [{best.loss - best.reach:.4f}, {best.loss + best.reach:.4f}]"
     text = (
         f"{_format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {_format_seed_count(best.seeds)}"
@@ -144,14 +147,14 @@ def _describe_best(study: Study) -> str:
 
 
 def _is_equivalent(entry: RankingEntry) -> bool:
-    """Check whether the CI of the difference from the best recipe is within the equivalence margin."""
+    """Check whether the CI of the gap to the best (`behind_low`, `behind_high`) is within the equivalence margin."""
     return (
         entry.behind_low is not None and max(abs(entry.behind_low), abs(entry.behind_high or 0.0)) <= DEFAULT_TIE_MARGIN
     )
 
 
 def _is_worse(entry: RankingEntry) -> bool:
-    """Check whether a recipe is significantly worse than the best and not equivalent to it."""
+    """Check whether a configuration is significantly worse than the best and not equivalent to it."""
     return entry.may_be_best is False and (entry.behind_high is None or entry.behind_high > DEFAULT_TIE_MARGIN)
 
 
@@ -258,6 +261,7 @@ def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
     interval = format_interval(contrast.interval) if contrast else "unknown"
     df, p = Number(contrast.difference.freedom if contrast else None, ".1f"), Number(effect.p, "p")
     value, best = _format_override(effect.setting, effect.value), _format_code(effect.best)
+    # `effect.costs` is the loss increase over the best configuration.
     return value, best, f"{effect.costs:+.4f}", interval, str(df), str(p), str(effect.seeds), _format_result(effect)
 
 
@@ -286,8 +290,8 @@ def _format_recipe(label: str) -> str:
     return _format_code(label) if label else "the recipe"
 
 
-def _format_seed_count(seeds: int) -> str:
-    return "one run" if seeds == 1 else f"mean of {seeds} seeds"
+def _format_seed_count(num_seeds: int) -> str:
+    return "one run" if num_seeds == 1 else f"mean of {num_seeds} seeds"
 
 
 def _format_list(texts: Sequence[str]) -> str:
@@ -307,7 +311,7 @@ def _format_code(text: str) -> str:
 
 
 def build_table(all_studies: Sequence[Study]) -> Table:
-    """Build one row per effect, with each study's methods and warnings as notes."""
+    """Build one row per non-best value of each setting, with each study's methods and warnings as notes."""
     rows: list[list[Cell]] = []
     notes = [TABLE_CAPTION]
     for study in all_studies:

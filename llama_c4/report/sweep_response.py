@@ -29,10 +29,10 @@ class SweepPoint:
     """One configuration of a sweep, with its losses across seeds.
 
     Attributes:
-        recipe: Swept key → value.
+        recipe: The configuration, as swept key → value.
         loss: Mean across seeds, in nats per token; None if missing.
         losses: Seed → loss.
-        half_width: Half-width of the mean's 95% CI; None if unknown.
+        half_width: Half-width of the mean's 95% confidence interval; None if unknown.
         reason: Why the loss is missing.
     """
 
@@ -61,9 +61,9 @@ def render_response_chart(points: Sequence[SweepPoint], key: str, *, title: str)
     if len({p.recipe[key] for p in points}) < 2 or not any(p.loss is not None for p in points):
         return EMPTY_MARKUP
     series: dict[str, list[SweepPoint]] = {}
-    others = [other for other in find_swept_keys(points) if other != key]
+    other_keys = [other for other in find_swept_keys(points) if other != key]
     for point in sorted(points, key=lambda p: p.recipe[key]):
-        name = " ".join(f"{other}={formatting.format_setting(point.recipe[other])}" for other in others)
+        name = " ".join(f"{other}={formatting.format_setting(point.recipe[other])}" for other in other_keys)
         series.setdefault(name, []).append(point)
     minima = _fit_minima(list(series.values()), key)
     svgs = [
@@ -82,15 +82,15 @@ def render_response_chart(points: Sequence[SweepPoint], key: str, *, title: str)
 
 
 def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[FittedMinimum | None]:
-    """Fit the minimum of each line, using a variance estimate from all lines."""
-    noise = estimate_moderated_noise(
+    """Fit the minimum of each line, using the seed variance estimated from all lines."""
+    seed_variance = estimate_moderated_noise(
         {str(index): point.losses for index, point in enumerate(chain.from_iterable(series))}
     )
     diverged: Mapping[Any, float] = {None: math.nan}
     losses_by_line = [
         {p.recipe[key]: p.losses if p.loss is not None else diverged for p in points} for points in series
     ]
-    fits = [fit_optimum(losses, noise) if noise else None for losses in losses_by_line]
+    fits = [fit_optimum(losses, seed_variance) if seed_variance else None for losses in losses_by_line]
     return [None if fit is None else fit.minimum for fit in fits]
 
 
@@ -99,7 +99,7 @@ def _draw_chart(
 ) -> Markup:
     from llama_c4.report.plotting.render import render_custom_svg  # imports matplotlib, which takes a second
 
-    titles: dict[str, str] = {}
+    tooltips: dict[str, str] = {}
 
     def draw(axes: Any, colours: Mapping[str, str]) -> None:
         axes.set_xscale("log")
@@ -110,13 +110,13 @@ def _draw_chart(
             dashes = (0, style.dashes) if style.dashes else "-"
             axes.plot([point.recipe[key] for point in points], losses, color=colour, linestyle=dashes)
             for point in points:
-                x, gid = point.recipe[key], f"point-{len(titles)}"
+                x, gid = point.recipe[key], f"point-{len(tooltips)}"
                 if point.loss is None:
-                    titles[gid] = formatting.escape_control_characters(point.reason)
+                    tooltips[gid] = formatting.escape_control_characters(point.reason)
                     mark = {"transform": axes.get_xaxis_transform(), "markersize": 8, "markeredgewidth": 2}
                     axes.plot(x, 0.97 - 0.05 * (index % NUM_HUES), "x", color=colour, gid=gid, **mark)
                     continue
-                titles[gid] = f"{x:g}: {point.loss:.6f}"
+                tooltips[gid] = f"{x:g}: {point.loss:.6f}"
                 axes.plot(x, point.loss, style.marker, color=colour, markersize=7, gid=gid)
                 if point.half_width:
                     axes.vlines(x, point.loss - point.half_width, point.loss + point.half_width, color=colour)
@@ -126,8 +126,8 @@ def _draw_chart(
                     points[0].recipe[key] if low is None else low,
                     points[-1].recipe[key] if high is None else high,
                 ]
-                height, gid = 0.03 + 0.05 * (index % NUM_HUES), f"point-{len(titles)}"
-                titles[gid] = f"optimum {minimum.optimum:.3g}, 95% CI [{bounds[0]:.3g}, {bounds[1]:.3g}]"
+                height, gid = 0.03 + 0.05 * (index % NUM_HUES), f"point-{len(tooltips)}"
+                tooltips[gid] = f"optimum {minimum.optimum:.3g}, 95% CI [{bounds[0]:.3g}, {bounds[1]:.3g}]"
                 plot_args = {"transform": axes.get_xaxis_transform(), "color": colour}
                 axes.plot(bounds, [height, height], linewidth=2, **plot_args)
                 axes.plot(minimum.optimum, height, "D", markersize=7, gid=gid, **plot_args)
@@ -136,19 +136,19 @@ def _draw_chart(
         axes.set_xticks([], minor=True)
         axes.set(xlabel=key, ylabel="nats per target")
 
-    return render_custom_svg(re.sub(r"[^\w.-]+", "-", title), draw, layout, titles=titles)
+    return render_custom_svg(re.sub(r"[^\w.-]+", "-", title), draw, layout, titles=tooltips)
 
 
 def _select_ticks(values: Sequence[float], layout: Layout) -> list[float]:
     """Select ticks for a log axis so that their labels do not overlap."""
     ticks: list[float] = []
-    next_free = -math.inf
+    next_free_position = -math.inf
     for value in values:
         position = 0.75 * layout.width * math.log(value / values[0]) / math.log(values[-1] / values[0])
         half_width = 0.33 * layout.font * len(formatting.format_tick(value))
-        if position - half_width > next_free:
+        if position - half_width > next_free_position:
             ticks.append(value)
-            next_free = position + half_width + 4
+            next_free_position = position + half_width + 4
     return ticks
 
 

@@ -18,6 +18,7 @@ _LOADING_KEYS = (
     "fixed_tokens",
     "shard_tokens",
 )
+# Settings of data preparation that do not change the corpus either.
 _PREPARATION_KEYS = ("prepare_processes", "train_tokens", "shuffle_documents", "shuffle_seed", "max_skipped", "passes")
 _NON_CORPUS_KEYS = {f"data.{name}" for name in (*_LOADING_KEYS, *_PREPARATION_KEYS)}
 

@@ -1,6 +1,6 @@
 """Load a run's training dynamics for figures: online measurements and post-hoc analyses of checkpoints.
 
-These files can be large, so only reports read them; run listings and campaigns do not.
+These files can be large, so only reports read them; run listings and sweeps do not.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _CURVES = {
     "line/a_star": ("line/points", "line/changes"),
     "spectrum/trace": ("spectrum/grid", "spectrum/density"),
 }
-"""Scalar key → names of the arrays that hold the curve measured with that scalar."""
+"""Scalar key → names of the arrays (x, y) of the curve that is measured together with that scalar."""
 _SECANT_PREFIX = "secant/"
 
 
@@ -53,7 +53,8 @@ def load_dynamics(run: RunSummary) -> RunSummary:
             row |= _read_arrays(run.path / ARRAYS_FOLDER / f"update_{row['update']:08d}.npz", array_keys, errors)
     rows = [part for row in rows for part in _split_secant_row(row)]
     rows += _read_analysis_results(run.path / "dynamics" / "analysis", errors)
-    rows.sort(key=lambda row: row.get("targets") or 0)
+    rows.sort(key=lambda row: row.get("targets") or 0)  # by tokens trained on
+    # `faults` holds the error messages about corrupt files.
     return dataclasses.replace(run, records=(*run.records, *rows), faults=(*run.faults, *errors))
 
 

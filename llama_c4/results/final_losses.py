@@ -1,4 +1,8 @@
-"""Group final losses by recipe (a configuration apart from its seeds) and seed, as input for `llama_c4.stats`."""
+"""Group final losses by configuration and seed, as input for `llama_c4.stats`.
+
+In names, `recipe` means a configuration apart from its seeds. `run.draw` is a run's seed, or (seed, data seed) if the
+two differ.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class RecipeRuns:
     """Runs that differ only in their seeds.
 
     Attributes:
-        label: The settings that distinguish the recipe from the others; empty if it is the only recipe.
+        label: The settings that distinguish the configuration from the others; empty if it is the only configuration.
     """
 
     label: str
@@ -46,12 +50,12 @@ def get_final_loss(run: RunSummary) -> float | None:
     if run.is_diverged:
         return math.nan
     evaluated = run.evaluated or {}
-    is_final_checkpoint = evaluated.get("targets") == run.total_targets
+    is_final_checkpoint = evaluated.get("targets") == run.total_targets  # token counts
     return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
 
 
 def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
-    """Group runs by recipe, in order of first appearance."""
+    """Group runs by configuration, in order of first appearance."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(run.recipe, []).append(run)
@@ -65,7 +69,7 @@ def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
 
 
 def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRuns]:
-    """Find the recipes on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
+    """Find the configurations on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     groups: dict[str, list[RunSummary]] = {}
     # Also group by parent folder, because runs in different folders may have been trained with different code.
     for run in next(iter(group_by_corpus(runs).values())):

@@ -1,6 +1,7 @@
 """Build short labels for runs from the settings in which they differ.
 
-Recipe settings are the settings that affect the results, other than the seeds.
+Recipe settings are the settings that affect the results, other than the seeds. The recipe hash is the 8-digit hex
+suffix of a default run name.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ def build_run_labels(runs: Sequence[Settings]) -> list[str]:
 
     Runs with the same settings get the same label. Labels are empty if no setting differs.
     """
-    named = [collapse_model_shape(settings) for settings in runs]
-    keys = _select_label_keys(named, sorted(find_differing_keys(named), key=label_sort_key))
+    collapsed_runs = [collapse_model_shape(settings) for settings in runs]
+    keys = _select_label_keys(collapsed_runs, sorted(find_differing_keys(collapsed_runs), key=label_sort_key))
     suffixes = [key.rpartition(".")[2] for key in keys]
     display_keys = {
         key: key if suffixes.count(suffix) > 1 else suffix for key, suffix in zip(keys, suffixes, strict=True)
     }
-    return [_format_label(settings, display_keys) for settings in named]
+    return [_format_label(settings, display_keys) for settings in collapsed_runs]
 
 
 def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
@@ -99,7 +100,7 @@ def label_sort_key(key: str) -> tuple[bool, bool, bool]:
 @cache
 def is_recipe_key(key: str) -> bool:
     """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them."""
-    leaf = leaves().get(to_schema_key(key))
+    leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
     return key not in (SEED_KEY, DATA_SEED) and (leaf is None or leaf[0].kind == "recipe")
 
 
@@ -116,7 +117,7 @@ def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
 
 
 def _shorten_value(value: str) -> str:
-    """Shorten a per-worker list to its first and last entries. Of a long value keep the end, where paths differ."""
+    """Shorten a list to its first and last entries, and a long value to its end, since that is where paths differ."""
     if value.startswith("[") and value.count(",") > 1:
         return f"[{value[1:].split(',')[0]},…,{value[:-1].rpartition(',')[2]}]"
     return value if len(value) <= _MAX_VALUE_CHARS else f"…{value[1 - _MAX_VALUE_CHARS :]}"
@@ -126,6 +127,7 @@ def disambiguate(names: Sequence[str], get_suffixes: Callable[[list[int]], Seque
     """Append a suffix to duplicate names if the suffixes distinguish them.
 
     Args:
+        names: The names, possibly with duplicates.
         get_suffixes: Takes the indices of equal names and returns a suffix for each.
     """
     indices_by_name: dict[str, list[int]] = {}

@@ -1,13 +1,13 @@
 """Read run folders as summaries of their settings, progress and metrics.
 
 This module only reads files and does not import torch, so it works while a run is training. It also reads runs of older
-versions, because settings are plain dotted keys and values that are not validated against the current schema.
+llama_c4 releases, because settings are plain dotted keys and values that are not validated against the current schema.
 
 A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
 does not prevent reading the remaining data.
 
-A target is a predicted token. Packed workers are the workers of simulated decentralized training. A published run is a
-dataset export of a run, or the run folder of another program.
+In names, `targets` counts training tokens, and a worker is one model replica in simulated decentralized training. A
+"published" run is a run in the dataset layout of `llama-c4 export`, or the run folder of another program.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ class RunSummary:
         settings: Dotted key → value from config.yaml, in file order.
         status: Contents of status.json; empty if the file is missing.
         result: Contents of result.json; empty until the run has ended.
+        environment: Contents of environment.json.
         lineage: Lines of lineage.jsonl, one each time the run was started or resumed.
         records: Lines of metrics.jsonl. NaN and infinity are restored from their "<field>_nonfinite" entries.
         faults: Error messages for corrupt data, each with its file and line.
@@ -62,7 +63,8 @@ class RunSummary:
         seen_at: Time of the last write, in seconds since the epoch.
         evaluations: Lines of evaluations.jsonl, one per `llama-c4 evaluate`.
         has_state: Whether there is a checkpoint to evaluate or resume from.
-        published: The original folder of a published run, whose `path` is a folder of links to it; otherwise None.
+        published: The original folder of a published run; otherwise None. Such a run is read through `path`, a folder
+            of links to its files.
     """
 
     path: Path
@@ -90,9 +92,9 @@ class RunSummary:
 
     @cached_property
     def recipe(self) -> str:
-        """A key built from the settings that affect the results. Runs that differ only in their seeds share it."""
+        """A key that identifies the configuration. Runs that differ only in their seeds share it."""
         legacy_defaults = get_legacy_defaults()  # for runs that predate a setting
-        # In full-batch training, the micro-batch size affects rounding, so it is part of the recipe.
+        # In full-batch training, the micro-batch size affects rounding, so it is part of the key.
         is_full_batch = self.settings.get("trainer.name") == "full_batch"
         non_legacy = ((key, value) for key, value in self.settings.items() if legacy_defaults.get(key, ...) != value)
         return repr(sorted(item for item in non_legacy if _defines_recipe(item[0], is_full_batch)))
@@ -114,9 +116,7 @@ class RunSummary:
 
     @property
     def rank(self) -> tuple[bool, int, float]:
-        """A sort key: first runs with a final loss, then with only a subset loss, then with no loss, then diverged
-        runs.
-        """
+        """A sort key: runs with a final loss, then with only a subset loss, then with none, then diverged runs."""
         losses = (self.final_loss, self.subset_loss)
         tier, loss = next(((i, x) for i, x in enumerate(losses) if x is not None and math.isfinite(x)), (2, 0.0))
         return self.is_diverged, tier, loss
@@ -129,7 +129,7 @@ class RunSummary:
 
     @cached_property
     def diverged_workers(self) -> list[int]:
-        """Indices of the packed workers that diverged while the other, independent workers continued training."""
+        """Indices of the workers that diverged while the other, independent workers continued training."""
         workers = [record.get("worker") for record in self.of_kind("diverged")]
         workers += self.result.get("diverged_workers") or []
         return sorted({worker for worker in workers if isinstance(worker, int)})
@@ -150,7 +150,7 @@ class RunSummary:
     def evaluated(self) -> Record | None:
         """The result of `llama-c4 evaluate` on the full validation split, for a run that has no final loss.
 
-        If there are several results, this is the newest result for the latest checkpoint. Results for individual packed
+        If there are several results, this is the newest result for the latest checkpoint. Results for individual
         workers are ignored.
         """
         if self.final_loss is not None:
@@ -160,7 +160,7 @@ class RunSummary:
 
     @property
     def headline(self) -> Record:
-        """The run's main evaluation record: the final validation, or else the latest subset validation."""
+        """The run's main evaluation record: the final validation, or else the latest on the validation subset."""
         measured = self.of_kind("final_validation") or self.of_kind("validation") or [{}]
         return self.result if self.result.get("loss") is not None else measured[-1]
 
@@ -187,7 +187,7 @@ class RunSummary:
 
     @property
     def lr(self) -> float | list[float] | None:
-        """Peak learning rate; a list if it is set per packed worker."""
+        """Peak learning rate; a list if it is set per worker."""
         return self.settings.get("optim.lr", self.status.get("lr"))
 
     @property
@@ -203,21 +203,22 @@ class RunSummary:
 
     @property
     def update(self) -> int | None:
+        """Number of optimizer steps so far."""
         return _first_not_none(self.status.get("update"), self._get_latest("train", "update"))
 
     @property
     def targets(self) -> int | None:
-        """Number of targets (predicted tokens) trained on so far."""
+        """Number of tokens trained on so far."""
         return _first_not_none(self.status.get("targets"), self._get_latest("train", "targets"))
 
     @property
     def total_targets(self) -> int | None:
-        """Number of targets in the training budget."""
+        """Number of tokens in the training budget."""
         return _first_not_none(self.status.get("total_targets"), self.result.get("total_targets"))
 
     @property
     def rate(self) -> float | None:
-        """Training throughput in targets per second: the median over logging windows, which ignores a slow start."""
+        """Training throughput in tokens per second: the median over logging windows, which ignores a slow start."""
         rates = [r["targets_per_second"] for r in self.of_kind("train") if _is_finite(r.get("targets_per_second"))]
         return median(rates) if rates else None
 
@@ -252,10 +253,10 @@ class RunSummary:
 
 @cache
 def _defines_recipe(key: str, is_full_batch: bool) -> bool:
-    """Check whether a setting distinguishes recipes. Unknown settings are assumed to distinguish them."""
+    """Check whether a setting distinguishes configurations. Unknown settings are assumed to distinguish them."""
     if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
-    leaf = leaves().get(to_schema_key(key))
+    leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
     is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS
     return is_recipe or (is_full_batch and key == "training.micro_batch_size")
 
@@ -326,7 +327,7 @@ def _read_planned_runs(folder: Path) -> list[Path]:
 
 
 def find_run_folders(folder: Path) -> Iterator[Path]:
-    """Yield the run folders at or below a folder, skipping the folders that `scan` documents."""
+    """Yield the run folders at or below a folder, with the exclusions listed in `scan`."""
     if is_hydra_output(folder):
         return
     if is_published(folder):

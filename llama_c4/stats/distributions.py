@@ -1,4 +1,4 @@
-"""Scalar access to SciPy's distributions. Degrees of freedom may be fractional or infinite.
+"""Compute tail probabilities and quantiles with SciPy. Degrees of freedom (`df`) may be fractional or infinite.
 
 SciPy is imported on first use, so that `--help` and configuration errors do not wait for it.
 """
@@ -37,7 +37,7 @@ def f_tail(f: float, numerator_df: float, denominator_df: float) -> float:
 
 @cache
 def minimum_detectable_effect(df: float, *, power: float = 0.8, level: float = 0.95) -> float:
-    """Compute the minimum detectable effect of a two-sided t-test, in standard errors."""
+    """Compute the smallest true effect, in standard errors, that a two-sided t-test detects with the given power."""
     from scipy.stats import ncf, ncx2
 
     critical = t_quantile((1 + level) / 2, df)
@@ -52,47 +52,51 @@ def minimum_detectable_effect(df: float, *, power: float = 0.8, level: float = 0
         return find_root(excess_power, 1e-3, 2 * critical + 4)
 
 
-def tukey_tail(t: float, groups: int, df: float) -> float:
-    """Compute the p-value of a t statistic, adjusted for all pairwise comparisons of `groups` means.
+def tukey_tail(t: float, num_groups: int, df: float) -> float:
+    """Compute the p-value of a t statistic, adjusted for all pairwise comparisons of `num_groups` means (Tukey).
 
-    This equals `scipy.stats.studentized_range.sf(|t| √2, groups, df)` to within 1e-4. SciPy evaluates a double
+    This equals `scipy.stats.studentized_range.sf(|t| √2, num_groups, df)` to within 1e-4. SciPy evaluates a double
     integral, which is too slow for thousands of comparisons, so we tabulate the inner integral once per number of
     groups.
     """
     unadjusted = t_tail(t, df)
-    if groups == 2:
+    if num_groups == 2:
         return unadjusted
     scales, weights = build_scale_quadrature(df)
-    tail = float(weights @ np.exp(np.interp(abs(t) * math.sqrt(2) * scales, *_log_range_tail(groups))))
+    tail = float(weights @ np.exp(np.interp(abs(t) * math.sqrt(2) * scales, *_log_range_tail(num_groups))))
     # Bonferroni's bound takes over in the far tail, below the precision of the table.
-    return min(max(tail, unadjusted), math.comb(groups, 2) * unadjusted, 1.0)
+    return min(max(tail, unadjusted), math.comb(num_groups, 2) * unadjusted, 1.0)
 
 
 @lru_cache(maxsize=1024)
-def tukey_critical(groups: int, df: float) -> float:
-    """Compute the half-width of simultaneous 95% CIs for all pairs of `groups` means, in standard errors."""
-    if groups == 2:
+def tukey_critical(num_groups: int, df: float) -> float:
+    """Compute the half-width of Tukey's simultaneous 95% confidence intervals, in standard errors."""
+    if num_groups == 2:
         return t_quantile(0.975, df)
-    return find_root(lambda t: 0.05 - tukey_tail(t, groups, df), 1.9, 8 * t_quantile(0.975, df))
+    return find_root(lambda t: 0.05 - tukey_tail(t, num_groups, df), 1.9, 8 * t_quantile(0.975, df))
 
 
 @cache
-def _log_range_tail(groups: int) -> tuple[np.ndarray, np.ndarray]:
-    """Tabulate r and ln P(range of `groups` standard normal values > r)."""
+def _log_range_tail(num_groups: int) -> tuple[np.ndarray, np.ndarray]:
+    """Tabulate r and ln P(range of `num_groups` standard normal values > r)."""
     from scipy.stats import studentized_range
 
     ranges = np.linspace(0, 14, 701)
-    return ranges, np.log(np.maximum(studentized_range.sf(ranges, groups, math.inf), 1e-12))
+    return ranges, np.log(np.maximum(studentized_range.sf(ranges, num_groups, math.inf), 1e-12))
 
 
 def build_scale_quadrature(df: float, *, points: int = 801) -> tuple[np.ndarray, np.ndarray]:
-    """Build quadrature nodes and weights, [points] each, for the ratio of sample sd to true sd, sqrt(χ²_df / df)."""
+    """Build a quadrature rule for the ratio of the sample to the true standard deviation, sqrt(χ²_df / df).
+
+    Returns:
+        Nodes and weights, [points] each; a single node at 1 if `df` is infinite.
+    """
     if math.isinf(df):
         return np.ones(1), np.ones(1)
-    logs = np.linspace(-14 / math.sqrt(df), math.log(1 + 6 / math.sqrt(df)), points)
-    scales = np.exp(logs)
-    density = df * (logs - scales**2 / 2)
-    weights = np.exp(density - density.max())
+    log_scales = np.linspace(-14 / math.sqrt(df), math.log(1 + 6 / math.sqrt(df)), points)
+    scales = np.exp(log_scales)
+    log_density = df * (log_scales - scales**2 / 2)
+    weights = np.exp(log_density - log_density.max())
     return scales, weights / weights.sum()
 
 

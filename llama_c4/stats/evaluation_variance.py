@@ -1,7 +1,7 @@
-"""Estimate the sampling error that a finite validation set adds to the loss difference between two recipes.
+"""Estimate the sampling error that a finite validation set adds to the loss difference of two configurations.
 
-A recipe is a configuration apart from its seeds. Notation: the validation text has B segments. Segment b has n_b
-targets (predicted tokens), and d_b is the difference between the two recipes' summed losses on that segment.
+Notation: the validation text has B segments. Segment b has n_b tokens, and d_b is the difference between the two
+configurations' summed losses on that segment, each averaged over seeds.
 """
 
 from __future__ import annotations
@@ -34,26 +34,26 @@ class EvaluationNoise:
     num_segments: int
 
 
-def estimate_evaluation_noise(a: Sequence[np.ndarray], b: Sequence[np.ndarray]) -> EvaluationNoise | None:
-    """Estimate the standard error that the validation text adds to the difference of two recipes' mean losses.
+def estimate_evaluation_noise(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.ndarray]) -> EvaluationNoise | None:
+    """Estimate the standard error that the validation text adds to the difference of two configurations' mean losses.
 
     With m = Σ d_b / Σ n_b, the error of this ratio estimator is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
 
     Args:
-        a: One array per run of the first recipe, [2, segments]: the loss sums and target counts of consecutive
-            segments. Segment boundaries may differ between runs.
-        b: One such array per run of the second recipe.
+        runs_a: One array per run of the first configuration, [2, segments]: the loss sums and token counts of
+            consecutive segments. Segment boundaries may differ between runs.
+        runs_b: One such array per run of the second configuration.
 
     Returns:
-        None if the runs share fewer than two segments or differ in their total number of targets.
+        None if the runs share fewer than two segments or differ in their total number of tokens.
     """
-    ends = reduce(np.intersect1d, [np.cumsum(run[1]) for run in (*a, *b)])
-    if len(ends) < 2 or len({run[1].sum() for run in (*a, *b)}) > 1:
+    segment_ends = reduce(np.intersect1d, [np.cumsum(run[1]) for run in (*runs_a, *runs_b)])
+    if len(segment_ends) < 2 or len({run[1].sum() for run in (*runs_a, *runs_b)}) > 1:
         return None
     cumulative_a, cumulative_b = (
-        np.mean([_compute_cumulative_loss(ends, run) for run in runs], axis=0) for runs in (a, b)
+        np.mean([_compute_cumulative_loss(segment_ends, run) for run in runs], axis=0) for runs in (runs_a, runs_b)
     )
-    d, n = np.diff(cumulative_b - cumulative_a, prepend=0), np.diff(ends, prepend=0)
+    d, n = np.diff(cumulative_b - cumulative_a, prepend=0), np.diff(segment_ends, prepend=0)
     residuals = d - n * d.sum() / n.sum()
     if len(residuals) >= 2 * _MERGED_SEGMENTS and np.dot(residuals[1:], residuals[:-1]) > _MAX_AUTOCORRELATION * np.dot(
         residuals, residuals
@@ -65,17 +65,17 @@ def estimate_evaluation_noise(a: Sequence[np.ndarray], b: Sequence[np.ndarray]) 
     )
 
 
-def _compute_cumulative_loss(ends: np.ndarray, run: np.ndarray) -> np.ndarray:
-    """Compute the loss sum from the start of the text to each position in `ends`."""
-    return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), ends)]
+def _compute_cumulative_loss(segment_ends: np.ndarray, run: np.ndarray) -> np.ndarray:
+    """Compute the loss sum from the start of the text to each position in `segment_ends`."""
+    return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), segment_ends)]
 
 
-def add_evaluation_noise(diff: Difference, noise: EvaluationNoise) -> tuple[float, float]:
-    """Compute the 95% CI of a difference, including both seed variance and the sampling error of the text.
+def add_evaluation_noise(diff: Difference, text_error: EvaluationNoise) -> tuple[float, float]:
+    """Compute the 95% confidence interval of a difference, including seed variance and the text's sampling error.
 
     The two half-widths are added in quadrature. We do not sum the variances and use Welch-Satterthwaite degrees of
     freedom, because with two seeds that could make the interval narrower than the seed-only interval.
     """
     low, high = diff.interval()
-    half_width = math.hypot((high - low) / 2, t_quantile(0.975, noise.num_segments - 1) * noise.error)
+    half_width = math.hypot((high - low) / 2, t_quantile(0.975, text_error.num_segments - 1) * text_error.error)
     return diff.mean - half_width, diff.mean + half_width

@@ -1,5 +1,6 @@
-"""Legacy unpaired sequential test, for trials.json files written by older versions. See `sequential_test` for new
-files.
+"""Legacy unpaired sequential test of `llama-c4 trial`, for trials.json files written by older releases.
+
+New files use `sequential_test.py`.
 
 A "change" is a variant of the baseline configuration that is under test. Let g_n be the baseline's mean loss minus the
 mean loss of the change's first n runs, and s the standard deviation (sd) across seeds. The change gets a second run if
@@ -27,7 +28,7 @@ from llama_c4.stats.seed_variance import Noise
 MAX_CHANGES = 100
 FAMILY_WISE_ALPHA = 0.05
 """Family-wise error rate: the probability of keeping any of `MAX_CHANGES` ineffective changes."""
-FIRST_THRESHOLD, SECOND_THRESHOLD = 0.86, 1.14
+FIRST_THRESHOLD, SECOND_THRESHOLD = 0.86, 1.14  # in standard deviations
 RUNS_PER_CHANGE = 4
 _GRID = np.linspace(-9, 9, 18_001)
 _NORMAL_TAIL = np.array([math.erfc(z / math.sqrt(2)) / 2 for z in _GRID])
@@ -65,11 +66,11 @@ class LegacyRule:
     Attributes:
         mean: Mean loss of the baseline, in nats per token.
         runs: Number of baseline runs.
-        noise: Standard deviation across the seeds of a recipe.
+        noise: Standard deviation across the seeds of a configuration.
         freedom: Degrees of freedom of `noise`.
-        factor: The final threshold `a`.
-        most_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands
-            for the mean of `most_runs` / 4 runs.
+        factor: The final threshold `a`, in standard deviations.
+        most_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands for
+            the mean of `most_runs` / 4 runs.
     """
 
     mean: float
@@ -78,13 +79,15 @@ class LegacyRule:
     freedom: float
     factor: float
     most_runs: int = RUNS_PER_CHANGE
-    confirm: ClassVar[int] = 0  # this rule has no confirmation seeds
+    confirm: ClassVar[int] = 0  # unlike `SequentialRule`, this rule never retests a gain on new seeds
 
     @classmethod
-    def plan(cls, mean: float, runs: int, noise: Noise, *, most_runs: int, changes: int, risk: float) -> LegacyRule:
+    def plan(
+        cls, mean: float, runs: int, seed_variance: Noise, *, most_runs: int, changes: int, risk: float
+    ) -> LegacyRule:
         """Choose the final threshold so that the family-wise error rate over `changes` tests is at most `risk`."""
-        factor = find_final_threshold(runs / (most_runs // 4), noise.spread_freedom, changes, risk)
-        return cls(mean, runs, noise.spread, noise.spread_freedom, factor, most_runs)
+        factor = find_final_threshold(runs / (most_runs // 4), seed_variance.spread_freedom, changes, risk)
+        return cls(mean, runs, seed_variance.spread, seed_variance.spread_freedom, factor, most_runs)
 
     def judge(self, losses: Sequence[float]) -> Judgement:
         """Judge a change by the final losses of its runs, given in the order in which they were analyzed."""
@@ -107,41 +110,53 @@ class LegacyRule:
     @property
     def half_power_gain(self) -> float:
         """The true gain that is detected with 50% power, in nats per token."""
-        quarter = self.most_runs // 4
-        return _find_half_power_gain(self.factor, self.runs / quarter, self.freedom) * self.noise / math.sqrt(quarter)
+        runs_per_quarter = self.most_runs // 4
+        return (
+            _find_half_power_gain(self.factor, self.runs / runs_per_quarter, self.freedom)
+            * self.noise
+            / math.sqrt(runs_per_quarter)
+        )
 
 
-def family_wise_error_rate(factor: float, runs: float, df: float, changes: int = MAX_CHANGES) -> float:
-    """Compute the probability of keeping any of `changes` ineffective changes, given `runs` baseline runs."""
+def family_wise_error_rate(
+    final_threshold: float, baseline_runs: float, df: float, changes: int = MAX_CHANGES
+) -> float:
+    """Compute the probability of keeping any of `changes` ineffective changes."""
     scales, scale_weights = build_scale_quadrature(df, points=_NUM_SCALE_NODES)
-    keep_probability = _compute_keep_probability(factor, _HERMITE_NODES / math.sqrt(runs), scales)
+    keep_probability = _compute_keep_probability(final_threshold, _HERMITE_NODES / math.sqrt(baseline_runs), scales)
     return float(_HERMITE_WEIGHTS @ (1 - (1 - keep_probability) ** changes) @ scale_weights / _HERMITE_WEIGHTS.sum())
 
 
 @cache
-def find_final_threshold(runs: float, df: float, changes: int = MAX_CHANGES, risk: float = FAMILY_WISE_ALPHA) -> float:
+def find_final_threshold(
+    baseline_runs: float, df: float, changes: int = MAX_CHANGES, risk: float = FAMILY_WISE_ALPHA
+) -> float:
     """Find the smallest final threshold `a` for which `family_wise_error_rate` is at most `risk`."""
 
-    def risk_margin(log_factor: float) -> float:
-        return risk - family_wise_error_rate(math.exp(log_factor), runs, df, changes)
+    def risk_margin(log_threshold: float) -> float:
+        return risk - family_wise_error_rate(math.exp(log_threshold), baseline_runs, df, changes)
 
     return math.exp(find_root(risk_margin, math.log(SECOND_THRESHOLD), math.log(1e6))) * (1 + 1e-9)
 
 
-def compute_power(factor: float, runs: float, df: float, gain: float) -> float:
+def compute_power(final_threshold: float, baseline_runs: float, df: float, gain: float) -> float:
     """Compute the probability of keeping a change with the given true gain, in standard deviations."""
     scales, scale_weights = build_scale_quadrature(df, points=_NUM_SCALE_NODES)
-    keep_probability = _compute_keep_probability(factor, _HERMITE_NODES / math.sqrt(runs) + gain, scales)
+    keep_probability = _compute_keep_probability(
+        final_threshold, _HERMITE_NODES / math.sqrt(baseline_runs) + gain, scales
+    )
     return float(_HERMITE_WEIGHTS @ keep_probability @ scale_weights / _HERMITE_WEIGHTS.sum())
 
 
 @cache
-def _find_half_power_gain(factor: float, runs: float, df: float) -> float:
+def _find_half_power_gain(final_threshold: float, baseline_runs: float, df: float) -> float:
     """Find the gain, in standard deviations, that is detected with 50% power."""
-    return find_root(lambda gain: compute_power(factor, runs, df, gain) - 0.5, 0.0, 4 * factor + 4)
+    return find_root(
+        lambda gain: compute_power(final_threshold, baseline_runs, df, gain) - 0.5, 0.0, 4 * final_threshold + 4
+    )
 
 
-def _compute_keep_probability(factor: float, baseline_error: np.ndarray, scales: np.ndarray) -> np.ndarray:
+def _compute_keep_probability(final_threshold: float, baseline_error: np.ndarray, scales: np.ndarray) -> np.ndarray:
     """Compute the probability of keeping a change, [L, S], for each baseline error [L] and sd estimate [S].
 
     The integral is over the sum x of the gains of the change's first two runs. Given x, the first gain is normal with
@@ -153,7 +168,7 @@ def _compute_keep_probability(factor: float, baseline_error: np.ndarray, scales:
     x = low + width * (_LEGENDRE_NODES + 1) / 2
     density = np.exp(-(x**2) / 4) / math.sqrt(4 * math.pi)
     passes_first = _normal_tail(math.sqrt(2) * (FIRST_THRESHOLD * s - b - x / 2))
-    passes_last = _normal_tail((4 * (factor * s - b) - x) / math.sqrt(2))
+    passes_last = _normal_tail((4 * (final_threshold * s - b) - x) / math.sqrt(2))
     return (density * passes_first * passes_last) @ _LEGENDRE_WEIGHTS * width[..., 0] / 2
 
 

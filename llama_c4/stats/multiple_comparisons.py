@@ -1,6 +1,6 @@
-"""Compare many recipes with the best recipe: simultaneous intervals, subset selection and selection bias.
+"""Compare many configurations with the best one: simultaneous intervals, subset selection and selection bias.
 
-A recipe is a configuration apart from its seeds. The best recipe has the lowest mean loss.
+Each configuration (`recipe` in names) is run with one or more seeds, and the best has the lowest mean loss.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from llama_c4.stats.t_tests import Difference, compare_means
 class Contrast:
     """A loss difference, adjusted for all pairwise comparisons (Tukey's method, as in Games-Howell).
 
-    The adjustment allows the reference recipe to be chosen after seeing the losses. With only two recipes, it has no
-    effect.
+    The adjustment allows the reference configuration to be chosen after seeing the losses. With only two
+    configurations, it has no effect.
 
     Attributes:
-        recipes: Number of recipes that are compared.
+        recipes: Number of configurations that are compared.
     """
 
     difference: Difference
@@ -44,25 +44,33 @@ class Contrast:
 
 
 def order_by_mean(losses: Losses) -> list[str]:
-    """List the finished recipes, lowest mean first."""
+    """List the configurations whose losses are all finite, lowest mean first."""
     return sorted(select_finished_recipes(losses), key=lambda name: fmean(losses[name].values()))
 
 
-def contrast_with_best(losses: Losses, noise: Noise | None, *, paired: bool | None = None) -> dict[str, Contrast]:
-    """Test each finished recipe against the best recipe, omitting recipes that cannot be tested."""
+def contrast_with_best(
+    losses: Losses, seed_variance: Noise | None, *, paired: bool | None = None
+) -> dict[str, Contrast]:
+    """Test each configuration whose losses are all finite against the best, omitting any that cannot be tested.
+
+    Args:
+        losses: Configuration → seed → final loss.
+        seed_variance: A shared estimate; if None, each test uses only the runs that it compares.
+        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
+    """
     names = order_by_mean(losses)
-    diffs = {name: compare_means(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
+    diffs = {name: compare_means(losses[names[0]], losses[name], seed_variance, are_pairs=paired) for name in names[1:]}
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
-def select_best_subset(losses: Losses, noise: Noise) -> list[str]:
-    """Select a subset that contains the true best recipe with 95% probability (Gupta), lowest mean first.
+def select_best_subset(losses: Losses, seed_variance: Noise) -> list[str]:
+    """Select a subset that contains the true best configuration with 95% probability (Gupta), lowest mean first.
 
-    The subset can be smaller than the set of recipes whose `Contrast.interval` includes zero. Do not report both,
-    because they would appear to contradict each other.
+    The subset can be smaller than the set of configurations whose `Contrast.interval` includes zero. Do not report
+    both, because they would appear to contradict each other.
     """
     excluded = set()
-    for name, contrast in contrast_with_best(losses, noise).items():
+    for name, contrast in contrast_with_best(losses, seed_variance).items():
         diff = contrast.difference
         if diff.t > max(gupta_critical(contrast.recipes, diff.freedom), t_quantile(0.975, diff.freedom)):
             excluded.add(name)
@@ -70,8 +78,8 @@ def select_best_subset(losses: Losses, noise: Noise) -> list[str]:
 
 
 @cache
-def gupta_critical(recipes: int, df: float) -> float:
-    """Compute the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_f / f), Dunnett's one-sided critical value."""
+def gupta_critical(num_configs: int, df: float) -> float:
+    """Compute Dunnett's one-sided critical value: the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_df / df)."""
     from scipy.special import ndtr
 
     scales, weights = build_scale_quadrature(df, points=101)
@@ -80,15 +88,15 @@ def gupta_critical(recipes: int, df: float) -> float:
     density /= density.sum()
 
     def excess_coverage(t: float) -> float:
-        return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (recipes - 1) @ density) - 0.95
+        return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (num_configs - 1) @ density) - 0.95
 
     return find_root(excess_coverage, 1.0, 8 * t_quantile(0.975, df))
 
 
-def compute_selection_bias(recipes: int, seeds: int, sd: float) -> float:
-    """Compute the selection bias: how far the lowest mean of equally good recipes is below their true loss."""
+def compute_selection_bias(num_configs: int, num_seeds: int, sd: float) -> float:
+    """Compute the selection bias: how far the lowest mean of equally good configurations is below their true loss."""
     from scipy.special import ndtr
 
     z = np.linspace(-9, 9, 3601)
-    expected_max = np.diff(ndtr(z) ** recipes) @ (z[1:] + z[:-1]) / 2
-    return float(expected_max) * sd / math.sqrt(seeds)
+    expected_max = np.diff(ndtr(z) ** num_configs) @ (z[1:] + z[:-1]) / 2
+    return float(expected_max) * sd / math.sqrt(num_seeds)

@@ -36,7 +36,7 @@ LACK_OF_FIT = 0.3
 
 Calibrated on the learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715).
 """
-_MIN_SKEW = 0.01
+_MIN_SKEW = 0.01  # lower bound on the prior standard deviation of q
 _GRID_POINTS = 4001
 _RATIO_TOLERANCE = 1.001
 
@@ -84,7 +84,8 @@ class Curve:
     """A polynomial in u = ln(x / best).
 
     Attributes:
-        coefficients: a, b, c and, for a cubic, q.
+        best: The tested x with the lowest loss.
+        coefficients: a, b, c and, for a cubic, q in y = a + b u + c u² + q u³.
         covariance: Covariance of the coefficients, inflated by misfit² if that exceeds 1.
         misfit: √(χ² / degrees of freedom), above 1 if the residuals exceed the standard errors. None if the fit has no
             residual degrees of freedom.
@@ -112,16 +113,22 @@ class Curve:
         return jacobian @ self.coefficients[1:] / np.sqrt(variance)
 
 
-def fit_polynomial(x: Sequence[float], losses: Sequence[float], errors: Sequence[float], *, skew: float = 0.0) -> Curve:
+def fit_polynomial(
+    x: Sequence[float], losses: Sequence[float], standard_errors: Sequence[float], *, skew: float = 0.0
+) -> Curve:
     """Fit a quadratic or cubic to at least three losses by weighted least squares.
 
     Args:
-        errors: Standard errors of the losses.
+        x: Positive hyperparameter values, after the transform of a `Scale`.
+        losses: Mean loss at each x.
+        standard_errors: Standard errors of the losses.
         skew: Standard deviation of the prior on the cubic coefficient q; 0 fits a quadratic.
     """
     best = x[int(np.argmin(losses))]
-    design = np.vander(np.log(np.array(x) / best), 4 if skew else 3, increasing=True) / np.array(errors)[:, None]
-    y = np.array(losses) / errors
+    design = (
+        np.vander(np.log(np.array(x) / best), 4 if skew else 3, increasing=True) / np.array(standard_errors)[:, None]
+    )
+    y = np.array(losses) / standard_errors
     if skew:
         design, y = np.vstack([design, [0, 0, 0, 1 / skew]]), np.append(y, 0)
     inverse = np.linalg.pinv(design)  # the weights can span too many decades for the normal equations
@@ -136,7 +143,7 @@ class FittedMinimum:
 
     Attributes:
         interval: 95% CI of the optimum.
-        plateau: Range in which the fitted loss is within the equivalence margin of the minimum.
+        plateau: Range in which the fitted loss is within `tie` (see `fit_optimum`) of the minimum.
     """
 
     curve: Curve
@@ -170,14 +177,19 @@ class OptimumFit:
 
 
 def fit_optimum(
-    losses_by_value: LossesByValue, noise: Noise | None, *, tie: float = DEFAULT_TIE_MARGIN, scale: Scale = LOG_SCALE
+    losses_by_value: LossesByValue,
+    seed_variance: Noise | None,
+    *,
+    tie: float = DEFAULT_TIE_MARGIN,
+    scale: Scale = LOG_SCALE,
 ) -> OptimumFit | None:
     """Estimate the optimum of a hyperparameter.
 
     Args:
         losses_by_value: Losses of runs in which all other settings are equal.
-        noise: Variance across seeds. If None, no curve is fitted and the value with the lowest mean is taken as best.
-        tie: Equivalence margin, in nats per token.
+        seed_variance: If None, no curve is fitted and the value with the lowest mean is taken as best.
+        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
+        scale: The axis on which the curve is fitted.
 
     Returns:
         None if every value has a diverged run.
@@ -190,12 +202,16 @@ def fit_optimum(
     }
     if not means:
         return None
-    best = min(means, key=means.__getitem__)
-    contenders = [best] if noise is None else [int(index) for index in select_best_subset(runs, noise)]
+    best_index = min(means, key=means.__getitem__)
+    contenders = (
+        [best_index] if seed_variance is None else [int(index) for index in select_best_subset(runs, seed_variance)]
+    )
     interval = _get_or_none(values, min(contenders) - 1), _get_or_none(values, max(contenders) + 1)
-    minimum = None if noise is None else _fit_minimum(losses_by_value, means, best, noise, tie, scale)
+    minimum = (
+        None if seed_variance is None else _fit_minimum(losses_by_value, means, best_index, seed_variance, tie, scale)
+    )
     if minimum:
-        # The fitted slope is imprecise at the window's edges. A significantly worse value can give a tighter bound.
+        # The slope is imprecise at the ends of the fit, so a significantly worse value can give a tighter bound.
         interval = _intersect_intervals(minimum, interval)
         minimum = replace(minimum, interval=interval)
     diverged = {
@@ -203,14 +219,14 @@ def fit_optimum(
         for value, seed_losses in losses_by_value.items()
     }
     x = [scale.x(value) for value in values]
-    between = () if minimum or None in interval else _refine_grid(x[max(0, best - 1) : best + 2])
+    between = () if minimum or None in interval else _refine_grid(x[max(0, best_index - 1) : best_index + 2])
     return OptimumFit(
-        best=values[best],
+        best=values[best_index],
         interval=interval,
         minimum=minimum,
         diverged={value: (count, len(losses_by_value[value])) for value, count in diverged.items() if count},
         values_outside=tuple(
-            map(scale.value, _extend_grid(x, _find_open_sides(interval, best, len(x), is_flat=minimum is None)))
+            map(scale.value, _extend_grid(x, _find_open_sides(interval, best_index, len(x), is_flat=minimum is None)))
         ),
         values_between=tuple(map(scale.value, between)),
     )
@@ -228,13 +244,18 @@ def _get_or_none(values: Sequence[float], index: int) -> float | None:
 
 
 def _fit_minimum(
-    losses_by_value: LossesByValue, means: Mapping[int, float], best: int, noise: Noise, tie: float, scale: Scale
+    losses_by_value: LossesByValue,
+    means: Mapping[int, float],
+    best_index: int,
+    seed_variance: Noise,
+    equivalence_margin: float,
+    scale: Scale,
 ) -> FittedMinimum | None:
     """Fit a cubic to the values near the best value; return None if they do not determine a minimum."""
-    first = last = best
-    while means.get(first - 1, math.inf) <= means[best] + FIT_WINDOW:
+    first = last = best_index
+    while means.get(first - 1, math.inf) <= means[best_index] + FIT_WINDOW:
         first -= 1
-    while means.get(last + 1, math.inf) <= means[best] + FIT_WINDOW:
+    while means.get(last + 1, math.inf) <= means[best_index] + FIT_WINDOW:
         last += 1
     values = sorted(losses_by_value)
     window = values[first : last + 1]
@@ -242,11 +263,12 @@ def _fit_minimum(
     ratios = [b / a for a, b in pairwise(x) if b / a > _RATIO_TOLERANCE]  # near-duplicates do not constrain a curve
     if len(ratios) < 2 or max(ratios) > MAX_GRID_RATIO * _RATIO_TOLERANCE:
         return None
-    is_paired = noise.has_seed_effect and all(
+    is_paired = seed_variance.has_seed_effect and all(
         losses_by_value[value].keys() == losses_by_value[window[0]].keys() for value in window
     )
     variances = [
-        noise.sigma**2 if is_paired else noise.variance(losses_by_value[value].values()).value for value in window
+        seed_variance.sigma**2 if is_paired else seed_variance.variance(losses_by_value[value].values()).value
+        for value in window
     ]
     if min(variances) == 0:
         return None
@@ -254,11 +276,13 @@ def _fit_minimum(
         math.sqrt(variance / len(losses_by_value[value])) for variance, value in zip(variances, window, strict=True)
     ]
     losses = [means[index] for index in range(first, last + 1)]
-    df = noise.freedom if is_paired else noise.spread_freedom
+    df = seed_variance.freedom if is_paired else seed_variance.spread_freedom  # degrees of freedom
     critical_t, parabola = t_quantile(0.975, df), fit_polynomial(x, losses, errors)
     if parabola.curvature < critical_t:
         return None
-    errors = [math.hypot(error, LACK_OF_FIT * (loss - means[best])) for error, loss in zip(errors, losses, strict=True)]
+    errors = [
+        math.hypot(error, LACK_OF_FIT * (loss - means[best_index])) for error, loss in zip(errors, losses, strict=True)
+    ]
     curve = fit_polynomial(x, losses, errors, skew=max(float(parabola.coefficients[2]), _MIN_SKEW))
     previous_value, next_value = _get_or_none(values, first - 1), _get_or_none(values, last + 1)
     start, stop = (
@@ -283,21 +307,22 @@ def _fit_minimum(
         curve=curve,
         optimum=scale.value(float(grid[lowest])),
         interval=find_range(abs(curve.slope(grid)) <= critical_t),
-        plateau=find_range(fitted_losses <= fitted_losses[lowest] + tie),
+        plateau=find_range(fitted_losses <= fitted_losses[lowest] + equivalence_margin),
     )
 
 
-def _find_open_sides(interval: Bounds, best: int, num_values: int, *, is_flat: bool) -> tuple[bool, bool]:
+def _find_open_sides(interval: Bounds, best_index: int, num_values: int, *, is_flat: bool) -> tuple[bool, bool]:
+    """Decide whether to extend the grid (below, above) the tested range."""
     if is_flat and interval == (None, None):
-        return best == 0, best == num_values - 1
+        return best_index == 0, best_index == num_values - 1
     return interval[0] is None, interval[1] is None
 
 
-def _extend_grid(x: Sequence[float], sides: tuple[bool, bool]) -> tuple[float, ...]:
+def _extend_grid(x: Sequence[float], is_open: tuple[bool, bool]) -> tuple[float, ...]:
     """Suggest two values beyond each open side, with the local grid ratio clipped to the range that a fit needs."""
     steps = [min(max(MIN_GRID_RATIO, b / a), MAX_GRID_RATIO) for a, b in pairwise(x)] or [MAX_GRID_RATIO]
-    below = (x[0] / steps[0] ** 2, x[0] / steps[0]) if sides[0] else ()
-    above = (x[-1] * steps[-1], x[-1] * steps[-1] ** 2) if sides[1] else ()
+    below = (x[0] / steps[0] ** 2, x[0] / steps[0]) if is_open[0] else ()
+    above = (x[-1] * steps[-1], x[-1] * steps[-1] ** 2) if is_open[1] else ()
     return *below, *above
 
 

@@ -23,7 +23,7 @@ class Transfer:
     Attributes:
         sizes: Parameter counts N, ascending.
         slope: The exponent b.
-        interval: 95% CI of b.
+        interval: 95% confidence interval (CI) of b.
         cost: Loss increase from using the smallest model's optimum for the largest model, in nats per token.
         most: Upper bound of the 95% CI of `cost`, in nats per token.
     """
@@ -36,10 +36,10 @@ class Transfer:
 
 
 def fit_transfer(minima: Mapping[int, FittedMinimum]) -> Transfer | None:
-    """Fit a random-effects regression line to the optima, with weights 1 / (error² + POWER_LAW_SD²).
+    """Fit a random-effects regression line to the optima, with weights 1 / (standard error² + POWER_LAW_SD²).
 
     Args:
-        minima: Parameter count → fitted minimum, all on the same scale.
+        minima: Parameter count → fitted minimum, all fitted on a logarithmic axis.
 
     Returns:
         None if there is only one size, or if any optimum may be outside its tested range.
@@ -48,14 +48,14 @@ def fit_transfer(minima: Mapping[int, FittedMinimum]) -> Transfer | None:
     intervals = [minima[size].interval for size in sizes]
     if len(sizes) < 2 or any(None in interval for interval in intervals):
         return None
-    optima = np.log([minima[size].optimum for size in sizes])
-    errors = np.array([math.log(high / low) / 2 / _Z_95 for low, high in intervals if low and high])
-    x, weights = np.log(sizes), 1 / (errors**2 + POWER_LAW_SD**2)
+    log_optima = np.log([minima[size].optimum for size in sizes])
+    standard_errors = np.array([math.log(high / low) / 2 / _Z_95 for low, high in intervals if low and high])
+    x, weights = np.log(sizes), 1 / (standard_errors**2 + POWER_LAW_SD**2)
     x = x - np.average(x, weights=weights)
-    slope, error = float(weights * x @ optima / (weights * x @ x)), float((weights * x @ x) ** -0.5)
-    log_distance, curvature = abs(float(optima[-1] - optima[0])), float(minima[sizes[-1]].curve.coefficients[2])
-    max_log_distance = log_distance + _Z_95 * math.hypot(errors[0], errors[-1])
-    half_width = _Z_95 * error
+    slope, slope_error = float(weights * x @ log_optima / (weights * x @ x)), float((weights * x @ x) ** -0.5)
+    log_distance, curvature = abs(float(log_optima[-1] - log_optima[0])), float(minima[sizes[-1]].curve.coefficients[2])
+    max_log_distance = log_distance + _Z_95 * math.hypot(standard_errors[0], standard_errors[-1])
+    half_width = _Z_95 * slope_error
     return Transfer(
         tuple(sizes),
         slope,

@@ -1,15 +1,19 @@
-"""Race recipes: give more seeds to recipes that may be among the best, and eliminate recipes that are clearly worse.
+"""Race configurations: give more seeds to any that may be among the best, and eliminate the clearly worse ones.
 
-A recipe is a configuration apart from its seeds. This is the sequential selection procedure of Kim and Nelson (2001),
-with the variance pooled over all recipes. Each of k recipes has losses for the same n seeds, and the goal is to select
-the best m. Recipe l beats recipe i if mean_i - mean_l > W(n), and i is eliminated once m recipes beat it:
+This is the sequential selection procedure of Kim and Nelson (2001), with the seed variance pooled over all
+configurations. Each of k configurations has losses for the same n seeds, and the goal is to select the best m. In each
+elimination round, j beats i if mean_i - mean_j > W(n), and i is eliminated once m configurations beat it:
 
-    h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)         f: degrees of freedom of the pooled sd sigma
-    W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)           s2: variance of the difference between a run of i and a run of
-                                                         l at the first analysis, and at least 2 sigma²
+    W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)
+    h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)
 
-If the true best m recipes are better than the rest by the margin `tie`, each survives with probability at least 1 -
-risk. That bound covers only elimination. `race_risk` also accounts for the final cut to a fixed number of recipes.
+    tie    indifference zone: smaller loss differences need not be resolved
+    risk   allowed probability of eliminating one of the true best m
+    f      degrees of freedom of the pooled standard deviation sigma
+    s2     variance of the difference between a run of i and a run of j in the first round; at least 2 sigma²
+
+If the true best m are better than the rest by `tie`, each survives with probability at least 1 - risk. That bound
+covers only elimination. `race_risk.py` also accounts for the final cut to a fixed number of configurations.
 """
 
 from __future__ import annotations
@@ -24,16 +28,16 @@ import numpy as np
 from llama_c4.stats.seed_variance import Losses, Noise, estimate_pooled_noise
 
 DEFAULT_RISK = 0.05
-"""Default probability of eliminating a true best recipe."""
+"""Default probability of eliminating a true best configuration."""
 
 
 @dataclass(frozen=True)
 class Elimination:
-    """The reason for a recipe's elimination. The field names are JSON keys.
+    """The reason for a configuration's elimination. The field names are JSON keys.
 
     Attributes:
-        by: The recipes that beat it, best first.
-        behind: Its mean loss minus the mean loss of the worst recipe in `by`, in nats per token.
+        by: The configurations that beat it, best first.
+        behind: Its mean loss minus the mean loss of the worst configuration in `by`, in nats per token.
         needed: The elimination margin W(n) that `behind` exceeded.
     """
 
@@ -44,14 +48,14 @@ class Elimination:
 
 @dataclass(frozen=True)
 class Race:
-    """The parameters of a race, which are fixed at the first interim analysis.
+    """The parameters of a race, which are fixed in the first elimination round.
 
     Attributes:
-        top: m, the number of recipes to select.
+        top: m, the number of configurations to select.
         tie: Indifference zone: smaller differences need not be resolved. In nats per token.
-        risk: Allowed probability of eliminating a true best recipe.
-        noise: Variance across seeds.
-        initial_losses: The losses at the first analysis, all finite.
+        risk: Allowed probability of eliminating a true best configuration.
+        noise: The seed variance.
+        initial_losses: The losses in the first round, all finite.
     """
 
     top: int
@@ -61,33 +65,32 @@ class Race:
     initial_losses: Losses
 
     @classmethod
-    def begin(cls, first: Losses, *, top: int, tie: float, risk: float, noise: Noise | None = None) -> Race:
-        """Start a race of recipes that share at least two seeds.
+    def begin(cls, initial_losses: Losses, *, top: int, tie: float, risk: float, noise: Noise | None = None) -> Race:
+        """Start a race of configurations that share at least two seeds. The class docstring describes the arguments.
 
-        Args:
-            first: The losses at the first analysis.
-            noise: A variance estimate from other runs. By default, the variance is pooled over all recipes. If their
-                variances differ significantly, it is pooled only over the recipes near the best.
+        If `noise` (a seed variance from other runs) is None, the variance is pooled over all configurations or, if
+        their variances differ significantly, only over the configurations near the best.
         """
-        estimate = noise or estimate_pooled_noise(first, near=math.inf)
-        if noise is None and _fails_levene(first):
-            estimate = estimate_pooled_noise(first)
+        estimate = noise or estimate_pooled_noise(initial_losses, near=math.inf)
+        if noise is None and _fails_levene(initial_losses):
+            estimate = estimate_pooled_noise(initial_losses)
         assert estimate is not None
-        return cls(top, tie, risk, estimate, first)
+        return cls(top, tie, risk, estimate, initial_losses)
 
     @property
     def h2(self) -> float:
+        """The Kim-Nelson constant h² of this race."""
         return compute_h2(len(self.initial_losses), self.top, self.noise.freedom, self.risk)
 
-    def pooled_margin(self, seeds: int) -> float:
-        """Compute the elimination margin W(n) after `seeds` seeds, for two recipes with the pooled variance."""
-        return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, seeds))
+    def pooled_margin(self, num_seeds: int) -> float:
+        """Compute the elimination margin W(n) for n = `num_seeds`, using the pooled variance."""
+        return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, num_seeds))
 
     def eliminate(self, losses: Losses) -> dict[str, Elimination]:
-        """Run an interim analysis and return the eliminated recipes.
+        """Run an elimination round and return the eliminated configurations.
 
         Args:
-            losses: Losses of the surviving recipes, all finite and with the same seeds.
+            losses: Losses of the surviving configurations, all finite and with the same seeds.
         """
         means = {name: math.fsum(runs.values()) / len(runs) for name, runs in losses.items()}
         names = sorted(losses, key=means.__getitem__)
@@ -111,9 +114,9 @@ class Race:
 
 
 def _fails_levene(losses: Losses) -> bool:
-    """Check whether the recipes' variances differ, by Levene's test at the 1% level.
+    """Check whether the configurations' variances differ, by Levene's test at the 1% level.
 
-    Do not switch to another test: that would change the decisions of campaigns that are already submitted.
+    Do not switch to another test: that would change the decisions of multi-stage sweeps that are already submitted.
     """
     from scipy.stats import levene
 
@@ -123,14 +126,14 @@ def _fails_levene(losses: Losses) -> bool:
     return bool(math.isfinite(result.statistic) and result.pvalue < 0.01)
 
 
-def elimination_margin(h2: float, variance: Any, tie: float, seeds: int) -> Any:
+def elimination_margin(h2: float, variance: Any, indifference_zone: float, num_seeds: int) -> Any:
     """Compute W(n) from the variance of the difference of two runs, a number or an array."""
-    return np.maximum(0, h2 * variance / (2 * tie * seeds) - tie / 2)
+    return np.maximum(0, h2 * variance / (2 * indifference_zone * num_seeds) - indifference_zone / 2)
 
 
-def compute_h2(recipes: int, top: int, df: float, risk: float) -> float:
-    """Compute the Kim-Nelson constant h² = 2 f eta; 0 if there are no more than `top` recipes."""
-    if recipes <= top:
+def compute_h2(num_configs: int, num_best: int, df: float, risk: float) -> float:
+    """Compute the Kim-Nelson constant h² (see the module docstring); 0 if no configuration needs to be eliminated."""
+    if num_configs <= num_best:
         return 0.0
-    log_term = 2 * math.log(top * (recipes - top) / (2 * risk))
+    log_term = 2 * math.log(num_best * (num_configs - num_best) / (2 * risk))
     return log_term if math.isinf(df) else df * math.expm1(log_term / df)

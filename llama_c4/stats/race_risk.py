@@ -1,9 +1,12 @@
-"""Estimate the probability that a race (see `race.py`) fails to promote a true best recipe.
+"""Estimate the probability that a race (see `race.py`) loses one of the truly best configurations.
 
-A recipe can be lost by elimination, or in the final cut that promotes only the best `carry` survivors. This module runs
-a seeded Monte Carlo simulation of the least favourable case: the `top` best recipes are equal, all others are worse by
-exactly `tie`, and losses are normal with a common standard deviation. All pairs use the pooled threshold, so the
-simulation eliminates slightly more recipes than `Race`, which raises the threshold of a noisy pair.
+A race eliminates configurations in rounds of more and more seeds, then promotes a fixed number of survivors to the next
+stage of a sweep. A good configuration can be lost at either step. This module runs a seeded Monte Carlo simulation of
+the least favourable case: the best configurations are equal, all others are worse by exactly the smallest loss
+difference that matters, and losses are normal with a common standard deviation.
+
+The simulation uses the same elimination margin for all pairs, so it eliminates slightly more configurations than
+`Race`, which widens the margin of a noisy pair.
 """
 
 from __future__ import annotations
@@ -27,11 +30,12 @@ _MAX_SEEDS = 1000
 class RaceRisk:
     """The risk of a race and, if that exceeds the allowed risk, two ways to reduce it. The field names are JSON keys.
 
+    `carry` and `seeds` are None if the allowed risk is already met, or if no value meets it.
+
     Attributes:
-        total: Probability that a true best recipe is not promoted.
-        carry: Smallest number of promoted recipes that meets the allowed risk.
-        seeds: Smallest number of seeds per recipe at one additional analysis that meets the allowed risk. Like `carry`,
-            it is None if the allowed risk is already met or no value meets it.
+        total: Probability that a truly best configuration is not promoted.
+        carry: Fewest configurations to promote in order to meet the allowed risk.
+        seeds: Fewest seeds per configuration that one extra elimination round would need to meet the allowed risk.
     """
 
     total: float
@@ -40,41 +44,60 @@ class RaceRisk:
 
 
 def estimate_risk(
-    recipes: int, seeds: Sequence[int], noise: Noise, *, top: int, carry: int, tie: float, target: float
+    num_configs: int,
+    seeds_per_round: Sequence[int],
+    seed_variance: Noise,
+    *,
+    top: int,
+    carry: int,
+    tie: float,
+    target: float,
 ) -> RaceRisk:
     """Estimate the risk of a race by simulation.
 
     Args:
-        recipes: Number of recipes, more than `top`.
-        seeds: Seeds per recipe at each analysis.
-        noise: The true variance in the simulation. Each simulated race estimates it with the same degrees of freedom.
-        target: The allowed risk (the race's `risk` setting).
+        num_configs: Number of configurations, more than `top`.
+        seeds_per_round: Cumulative number of seeds per configuration in each elimination round.
+        seed_variance: The true variance in the simulation. Each simulated race estimates it with the same degrees of
+            freedom.
+        top: Number of truly best configurations, all of which must be promoted.
+        carry: Number of survivors that are promoted.
+        tie: Smallest loss difference that matters (the indifference zone), in nats per token.
+        target: The allowed risk.
     """
-    true_means = np.where(np.arange(recipes) < top, 0.0, tie)
-    h2, df = compute_h2(recipes, top, noise.freedom, target), noise.freedom
+    true_means = np.where(np.arange(num_configs) < top, 0.0, tie)
+    h2, df = compute_h2(num_configs, top, seed_variance.freedom, target), seed_variance.freedom  # degrees of freedom
 
-    def required_carry(analyses: Sequence[int]) -> np.ndarray:
-        """Return the final rank of the worst-ranked true best recipe, [races]; infinite if any was eliminated."""
+    def simulate_worst_ranks(seed_counts: Sequence[int]) -> np.ndarray:
+        """Simulate the final rank of the worst-ranked truly best configuration, [races]; inf if one was eliminated."""
         rng = np.random.default_rng(0)
-        variance = 2 * noise.sigma**2 * (1.0 if math.isinf(df) else rng.chisquare(df, (_NUM_RACES, 1)) / df)
-        sums, previous_count = np.zeros((_NUM_RACES, recipes)), 0
-        for count in analyses:
-            sums += rng.normal(
-                (count - previous_count) * true_means, noise.sigma * math.sqrt(count - previous_count), sums.shape
+        variance = 2 * seed_variance.sigma**2 * (1.0 if math.isinf(df) else rng.chisquare(df, (_NUM_RACES, 1)) / df)
+        loss_sums, previous_count = np.zeros((_NUM_RACES, num_configs)), 0
+        for count in seed_counts:
+            loss_sums += rng.normal(
+                (count - previous_count) * true_means,
+                seed_variance.sigma * math.sqrt(count - previous_count),
+                loss_sums.shape,
             )
-            reference = np.partition(sums, top - 1, axis=1)[:, [top - 1]]
-            sums[(sums - reference) / count > elimination_margin(h2, variance, tie, count)] = np.inf
+            reference = np.partition(loss_sums, top - 1, axis=1)[:, [top - 1]]
+            loss_sums[(loss_sums - reference) / count > elimination_margin(h2, variance, tie, count)] = np.inf
             previous_count = count
-        worst_top_sum = sums[:, :top].max(axis=1)
-        return np.where(np.isinf(worst_top_sum), np.inf, (sums <= worst_top_sum[:, None]).sum(axis=1))
+        worst_top_sum = loss_sums[:, :top].max(axis=1)
+        return np.where(np.isinf(worst_top_sum), np.inf, (loss_sums <= worst_top_sum[:, None]).sum(axis=1))
 
-    ranks = required_carry(seeds)
+    ranks = simulate_worst_ranks(seeds_per_round)
     total = float(np.mean(ranks > carry))
     if total <= target:
         return RaceRisk(total)
-    sufficient_carry = next((count for count in range(carry, recipes + 1) if np.mean(ranks > count) <= target), None)
-    counts = range(seeds[-1] + 1, _MAX_SEEDS + 1)
-    index = bisect_left(
-        counts, True, key=lambda count: bool(np.mean(required_carry([*seeds, count]) > carry) <= target)
+    sufficient_carry = next(
+        (count for count in range(carry, num_configs + 1) if np.mean(ranks > count) <= target), None
     )
-    return RaceRisk(total, sufficient_carry, counts[index] if index < len(counts) else None)
+    candidate_seed_counts = range(seeds_per_round[-1] + 1, _MAX_SEEDS + 1)
+    index = bisect_left(
+        candidate_seed_counts,
+        True,
+        key=lambda count: bool(np.mean(simulate_worst_ranks([*seeds_per_round, count]) > carry) <= target),
+    )
+    return RaceRisk(
+        total, sufficient_carry, candidate_seed_counts[index] if index < len(candidate_seed_counts) else None
+    )

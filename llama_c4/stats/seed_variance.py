@@ -1,8 +1,9 @@
-"""Estimate the variance of the final loss across seeds, sharing information between recipes.
+"""Estimate the variance of the final loss across seeds, sharing information between configurations.
 
-A recipe is a configuration apart from its seeds, and "noise" in this package means variance across seeds. The model is
-loss_ij = recipe_i + seed_j + residual_ij, in nats per token. `estimate_moderated_noise` gives each recipe a separate
-variance, shrunk towards a robust prior. `estimate_pooled_noise` assumes that all variances are equal.
+In names, `noise` means this seed variance, and `recipe` means a configuration apart from its seeds. With configuration
+i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token. `estimate_moderated_noise`
+gives each configuration a separate variance, shrunk towards a robust prior. `estimate_pooled_noise` assumes that all
+variances are equal.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ import numpy as np
 from llama_c4.stats.distributions import f_tail, t_quantile
 
 Losses = Mapping[str, Mapping[Any, float]]
-"""Recipe → seed → final loss, nats per token; not finite if the run diverged."""
+"""Configuration → seed → final loss, nats per token; not finite if the run diverged."""
 
 NEAR_BEST_MARGIN = 0.05
-"""Variance estimates prefer recipes within this many nats of the best, because unstable recipes vary more."""
+"""Variance estimates prefer configurations within this many nats of the best, because unstable configurations vary
+more.
+"""
 PRIOR_DF = 4
 """Weight of the prior in a moderated variance, in degrees of freedom."""
 MIN_REFERENCE_DF = 8
-"""Recipes beyond `NEAR_BEST_MARGIN` are added to the prior until it has this many degrees of freedom."""
+"""Configurations beyond `NEAR_BEST_MARGIN` are added to the prior until it has this many degrees of freedom."""
 PRETEST_LEVEL = 0.01
 """Significance level of the tests for a seed effect and for unequal variances."""
 
@@ -42,15 +45,16 @@ class Noise:
     """The variation of the final loss across seeds. The field names are JSON keys.
 
     Attributes:
-        sigma: Residual standard deviation (sd) after removing the recipe and seed effects.
+        sigma: Residual standard deviation (sd) after removing the configuration and seed effects.
         freedom: Degrees of freedom of `sigma`.
-        spread: The sd across the seeds of one recipe: the prior sd if `is_moderated`, otherwise the pooled sd.
+        spread: The sd across seeds, including the seed effect: the prior sd if `is_moderated`, else the pooled sd.
         spread_freedom: Degrees of freedom of `spread`.
-        seed_ratio: F statistic of the seed effect; NaN if the recipes share too few seeds.
+        seed_ratio: F statistic of the seed effect; NaN if the configurations share too few seeds.
         share: Fraction of the variance that the seed explains (intraclass correlation).
-        recipes: Number of recipes in the estimate.
-        is_uneven: Whether their variances differ (Bartlett's test at `PRETEST_LEVEL`).
-        is_moderated: Whether `spread` is a prior for per-recipe variances rather than the sd of every recipe.
+        recipes: Number of configurations in the estimate.
+        is_uneven: Whether the configurations' variances differ (Bartlett's test at `PRETEST_LEVEL`).
+        is_moderated: Whether `spread` is a prior for per-configuration variances rather than the sd of every
+            configuration.
     """
 
     sigma: float
@@ -65,7 +69,7 @@ class Noise:
 
     @classmethod
     def from_sd(cls, sigma: float, df: float = math.inf) -> Noise:
-        """Wrap an sd that was measured elsewhere and applies to every recipe."""
+        """Wrap an sd that was measured elsewhere and applies to every configuration."""
         return cls(sigma, df, sigma, df)
 
     @property
@@ -86,17 +90,17 @@ class Noise:
         return self.sigma if self.has_seed_effect else self.spread
 
     def variance(self, losses: Collection[float]) -> Variance:
-        """Estimate the variance across seeds of the recipe with these losses (one or more, all finite)."""
+        """Estimate the variance across seeds of the configuration with these losses (one or more, all finite)."""
         shared = Variance(self.spread**2, self.spread_freedom)
         return moderate(sample_variance(losses), shared) if self.is_moderated else shared
 
-    def half_width(self, seeds: int) -> float:
-        """Compute the 95% CI half-width of a mean over `seeds` runs with sd `spread`."""
-        return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(seeds)
+    def half_width(self, num_seeds: int) -> float:
+        """Compute the half-width of the 95% confidence interval of a mean over `num_seeds` runs with sd `spread`."""
+        return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(num_seeds)
 
 
 def select_finished_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
-    """Select the recipes whose runs all have a finite loss."""
+    """Select the configurations whose runs all have a finite loss."""
     return {name: dict(runs) for name, runs in losses.items() if runs and all(map(math.isfinite, runs.values()))}
 
 
@@ -110,24 +114,24 @@ def moderate(sample: Variance, prior: Variance) -> Variance:
     """Shrink a sample variance s² with f degrees of freedom (df) towards a prior v0, but only upwards.
 
     v = max(s², (4 v0 + f s²) / (4 + f)), with df = max(f, min(4 + f, df of v0)). Unlike the usual empirical Bayes
-    estimate, v is never below s², because an unstable recipe really is noisier.
+    estimate, v is never below s², because an unstable configuration really is noisier.
     """
     shrunk = (PRIOR_DF * prior.value + sample.df * sample.value) / (PRIOR_DF + sample.df)
     return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
 
 
 def estimate_moderated_noise(losses: Losses) -> Noise | None:
-    """Estimate the prior for the per-recipe variances of `Noise.variance`. Call this once per model size.
+    """Estimate the prior for the per-configuration variances of `Noise.variance`. Call this once per model size.
 
-    The prior is estimated from reference recipes. Among the recipes with several seeds, these are all recipes within
-    `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of freedom, the next-best
-    recipe is added, unless it is significantly noisier.
+    The prior is estimated from reference configurations. Among the configurations with several seeds, these are all
+    configurations within `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of
+    freedom, the next-best configuration is added, unless it is significantly noisier.
 
-    The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable recipe
-    cannot inflate it. With only one or two reference recipes, the prior is their pooled variance.
+    The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable
+    configuration cannot inflate it. With only one or two reference configurations, the prior is their pooled variance.
 
     Returns:
-        None if no finished recipe has two different losses.
+        None if no configuration has only finite losses, at least two of which differ.
     """
     replicated = [runs for runs in select_finished_recipes(losses).values() if len(set(runs.values())) > 1]
     if not replicated:
@@ -142,7 +146,7 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
         if fmean(runs.values()) > cutoff:
             if total_df >= MIN_REFERENCE_DF:
                 break
-            # In a small sweep, recipes past the stability limit can be the majority and would take over the median.
+            # In a small sweep, unstable configurations can be the majority and would dominate the median.
             if f_tail(variance * total_df / total_squares, df, total_df) < PRETEST_LEVEL:
                 continue
         reference.append(runs)
@@ -156,7 +160,11 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
 
 
 def estimate_pooled_noise(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> Noise | None:
-    """Pool the variance of the finished recipes within `near` nats of the best; None if none has two seeds."""
+    """Pool the variance of the configurations that have only finite losses and are within `near` nats of the best.
+
+    Returns:
+        None if none of them has two seeds.
+    """
     means = {name: fmean(runs.values()) for name, runs in select_finished_recipes(losses).items()}
     cutoff = min(means.values(), default=0.0) + near
     reference = [losses[name] for name, mean in means.items() if mean <= cutoff and len(losses[name]) > 1]
@@ -164,7 +172,7 @@ def estimate_pooled_noise(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> 
 
 
 def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN) -> Noise | None:
-    """Pool the variance like `estimate_pooled_noise`, from the (mean, sd, number of seeds) of each recipe."""
+    """Pool the variance like `estimate_pooled_noise`, from the (mean, sd, number of seeds) of each configuration."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:
         return None
@@ -176,51 +184,53 @@ def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: floa
 
 
 def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> Noise:
-    """Fit the additive two-way ANOVA of recipe and seed, in memory linear in the number of runs N."""
+    """Fit the additive two-way ANOVA of configuration and seed, in memory linear in the number of runs N."""
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import connected_components
     from scipy.sparse.linalg import LinearOperator, lsqr
 
-    seeds: dict[Any, int] = {}
+    index_by_seed: dict[Any, int] = {}
     counts = np.array([len(runs) for runs in recipes])
     recipe_index = np.repeat(np.arange(len(recipes)), counts)  # [N]
-    seed_index = np.array([seeds.setdefault(seed, len(seeds)) for runs in recipes for seed in runs])  # [N]
+    seed_index = np.array(
+        [index_by_seed.setdefault(seed, len(index_by_seed)) for runs in recipes for seed in runs]
+    )  # [N]
 
     def center(values: np.ndarray) -> np.ndarray:
         return values - (np.bincount(recipe_index, values) / counts)[recipe_index]
 
     y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
-    within, within_df = float(y @ y), len(y) - len(recipes)
-    noise = Noise.from_sd(math.sqrt(within / within_df), within_df)
+    within_squares, within_df = float(y @ y), len(y) - len(recipes)
+    noise = Noise.from_sd(math.sqrt(within_squares / within_df), within_df)
     noise = replace(noise, recipes=len(recipes), is_uneven=_variances_differ(recipes))
 
-    # Each connected set of recipes and seeds has one seed effect that the recipe effects absorb.
-    nodes = len(recipes) + len(seeds)
-    graph = csr_matrix((np.ones(len(y)), (recipe_index, len(recipes) + seed_index)), shape=(nodes, nodes))
-    seed_df = len(seeds) - int(connected_components(graph, directed=False, return_labels=False))
+    # Each connected set of configurations and seeds has one seed effect that is not identifiable.
+    num_nodes = len(recipes) + len(index_by_seed)
+    graph = csr_matrix((np.ones(len(y)), (recipe_index, len(recipes) + seed_index)), shape=(num_nodes, num_nodes))
+    seed_df = len(index_by_seed) - int(connected_components(graph, directed=False, return_labels=False))
     if seed_df == within_df:
         return noise
     design = LinearOperator(
-        (len(y), len(seeds)),
+        (len(y), len(index_by_seed)),
         matvec=lambda effects: center(effects[seed_index]),
         rmatvec=lambda values: np.bincount(seed_index, center(values)),
         dtype=float,
     )
     residuals = y - design @ lsqr(design, y, atol=1e-12, btol=1e-12)[0]
-    unexplained, residual_df = float(residuals @ residuals), within_df - seed_df
-    variance, seed_mean_square = unexplained / residual_df, max(0.0, within - unexplained) / seed_df
-    seed_variance = max(0.0, (seed_mean_square - variance) / (len(y) / len(seeds)))
+    residual_squares, residual_df = float(residuals @ residuals), within_df - seed_df
+    variance, seed_mean_square = residual_squares / residual_df, max(0.0, within_squares - residual_squares) / seed_df
+    seed_effect_variance = max(0.0, (seed_mean_square - variance) / (len(y) / len(index_by_seed)))
     return replace(
         noise,
         sigma=math.sqrt(variance),
         freedom=residual_df,
         seed_ratio=seed_mean_square / variance if variance else math.inf,
-        share=seed_variance / (seed_variance + variance) if seed_variance else 0.0,
+        share=seed_effect_variance / (seed_effect_variance + variance) if seed_effect_variance else 0.0,
     )
 
 
 def _variances_differ(recipes: Sequence[Mapping[Any, float]]) -> bool:
-    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per recipe."""
+    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per configuration."""
     from scipy.stats import bartlett
 
     samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]

@@ -32,7 +32,9 @@ from llama_c4.stats.legacy_sequential_test import LegacyRule, Verdict
 
 CONFIRMATION_ALPHA = 0.01
 EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
-"""A change continues only if an interim p-value is below: EARLY for up to half of `most_runs` runs, LATE afterwards."""
+"""A change continues only while its interim p-value is below these levels: EARLY in the first half of its runs, then
+LATE.
+"""
 MIN_GAIN_IN_SDS = 0.01
 """Smallest gain that a paired test accepts, in standard deviations across seeds.
 
@@ -79,7 +81,7 @@ class GainTest:
 
     @property
     def interval(self) -> tuple[float, float]:
-        """The two-sided 95% CI of the gain, not adjusted for selection or early stopping."""
+        """The two-sided 95% confidence interval of the gain, not adjusted for selection or early stopping."""
         half_width = t_quantile(0.975, self.df) * self.error
         return self.gain - half_width, self.gain + half_width
 
@@ -136,7 +138,10 @@ class SequentialRule:
         changes: int,
         risk: float,
     ) -> SequentialRule:
-        """Choose significance levels so that the family-wise error rate over `changes` tests is at most `risk`."""
+        """Choose significance levels so that the family-wise error rate over `changes` tests is at most `risk`.
+
+        The class docstring describes the other arguments.
+        """
         paired_alpha = unpaired_alpha = risk / 2 / changes
         if not confirm:
             correlation = most_runs / (most_runs + len(baseline))
@@ -145,10 +150,12 @@ class SequentialRule:
 
     @property
     def mean(self) -> float:
+        """The baseline's mean loss."""
         return fmean(self.baseline.values())
 
     @property
     def runs(self) -> int:
+        """The number of baseline runs."""
         return len(self.baseline)
 
     @property
@@ -163,12 +170,14 @@ class SequentialRule:
         df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm else self.freedom
         return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(baseline_mean_variance + change_mean_variance)
 
-    def risk_spent(self, changes: int) -> float:
-        """Bound the probability of any false positive among `changes` ineffective changes."""
+    def risk_spent(self, num_changes: int) -> float:
+        """Bound the probability of any false positive among `num_changes` ineffective changes."""
         if self.confirm:
-            return changes * (self.paired_alpha + self.unpaired_alpha)
+            return num_changes * (self.paired_alpha + self.unpaired_alpha)
         correlation = self.most_runs / (self.most_runs + self.runs)
-        return changes * self.paired_alpha + dunnett_risk(self.unpaired_alpha, changes, correlation, self.freedom)
+        return num_changes * self.paired_alpha + dunnett_risk(
+            self.unpaired_alpha, num_changes, correlation, self.freedom
+        )
 
     def decide(self, losses: Mapping[str, float]) -> Decision:
         """Judge a change by all its finished runs.
@@ -176,26 +185,26 @@ class SequentialRule:
         Args:
             losses: Seed → final loss. Entries after the first `most_runs` are the confirmation seeds.
         """
-        runs, first_analysis = len(losses), self.most_runs // 4
-        if runs < first_analysis:
-            return Decision("again", missing_runs=first_analysis - runs)
-        if runs < self.total_runs:
-            alpha = EARLY_FUTILITY if 2 * runs <= self.most_runs else LATE_FUTILITY
+        num_runs, runs_at_first_analysis = len(losses), self.most_runs // 4
+        if num_runs < runs_at_first_analysis:
+            return Decision("again", missing_runs=runs_at_first_analysis - num_runs)
+        if num_runs < self.total_runs:
+            alpha = EARLY_FUTILITY if 2 * num_runs <= self.most_runs else LATE_FUTILITY
             paired = self._paired_test(losses, alpha) or self._single_pair_test(losses)
             test = _select_stronger_test(paired, self._pooled_test(losses, alpha, "two-sample t-test"))
-            return Decision("again", runs, 1, test) if test.passed else Decision("drop", runs, 0, test)
+            return Decision("again", num_runs, 1, test) if test.passed else Decision("drop", num_runs, 0, test)
         paired = self._paired_test(losses, self.paired_alpha)
         if not self.confirm:
             # Runs beyond `most_runs` raise the correlation between changes, which only lowers the family-wise error.
             test = _select_stronger_test(paired, self._pooled_test(losses, self.unpaired_alpha, "Dunnett's test"))
-            return Decision("keep" if test.passed else "drop", runs, 0, test)
+            return Decision("keep" if test.passed else "drop", num_runs, 0, test)
         test = _select_stronger_test(paired, self._welch_test(losses, self.unpaired_alpha))
         confirmation_losses = dict(list(losses.items())[self.most_runs :])
         confirmation = _select_stronger_test(
             self._paired_test(confirmation_losses, CONFIRMATION_ALPHA),
             self._welch_test(confirmation_losses, CONFIRMATION_ALPHA),
         )
-        return Decision("keep" if test.passed and confirmation.passed else "drop", runs, 0, test, confirmation)
+        return Decision("keep" if test.passed and confirmation.passed else "drop", num_runs, 0, test, confirmation)
 
     def _paired_gains(self, losses: Mapping[str, float]) -> list[float]:
         return [self.baseline[seed] - loss for seed, loss in losses.items() if seed in self.baseline]
@@ -248,11 +257,11 @@ def decide_unpaired(rule: LegacyRule, losses: Sequence[float]) -> Decision:
     return Decision(judgement.verdict, judgement.runs, judgement.missing_runs, test)
 
 
-def dunnett_risk(alpha: float, changes: int, correlation: float, df: float) -> float:
+def dunnett_risk(alpha: float, num_changes: int, correlation: float, df: float) -> float:
     """Compute the family-wise error rate of one-sided t-tests at level `alpha` that share a baseline.
 
-    1 - E[Φ((t S - √r Z) / √(1 - r))^changes], with t the critical value, Z the standardized error of the baseline's
-    mean, S² ~ χ²(df) / df and r the correlation of two test statistics.
+    1 - E[Φ((t S - √r Z) / √(1 - r))^n], with n changes, t the critical value, Z the standardized error of the
+    baseline's mean, S² ~ χ²(df) / df and r the correlation of two test statistics.
     """
     from scipy.special import log_ndtr
 
@@ -260,19 +269,19 @@ def dunnett_risk(alpha: float, changes: int, correlation: float, df: float) -> f
     z = np.linspace(-8, 8, 161)
     weights = np.exp(-(z**2) / 2)
     margin = t_quantile(1 - alpha, df) * scales[:, None] - math.sqrt(correlation) * z  # [S, Z]
-    any_passes = -np.expm1(changes * log_ndtr(margin / math.sqrt(1 - correlation)))
+    any_passes = -np.expm1(num_changes * log_ndtr(margin / math.sqrt(1 - correlation)))
     return float(scale_weights @ any_passes @ weights / weights.sum())
 
 
 @cache
-def dunnett_alpha(risk: float, changes: int, correlation: float, df: float) -> float:
+def dunnett_alpha(risk: float, num_changes: int, correlation: float, df: float) -> float:
     """Find the per-test significance level at which `dunnett_risk` equals `risk`."""
     from scipy.optimize import brentq
 
     def excess(alpha: float) -> float:
-        return dunnett_risk(alpha, changes, correlation, df) - risk
+        return dunnett_risk(alpha, num_changes, correlation, df) - risk
 
-    return float(brentq(excess, risk / changes / 10, 0.5, xtol=1e-15))
+    return float(brentq(excess, risk / num_changes / 10, 0.5, xtol=1e-15))
 
 
 def _select_stronger_test(paired: GainTest | None, unpaired: GainTest) -> GainTest:

@@ -1,5 +1,4 @@
-"""Test the difference between the mean losses of two recipes (configurations apart from their seeds), in nats per
-token.
+"""Test the difference between the mean losses of two configurations, in nats per token.
 
 Every test is a t-test, either paired by seed or unpaired. `compare_means` chooses between them.
 """
@@ -22,20 +21,21 @@ MIN_PARTIAL_PAIRS = 3
 Verdict = Literal["shown", "equal", "undecided"]
 """JSON values for significant, equivalent and inconclusive."""
 Runs = Mapping[Any, float]
-"""Seed → final loss of a recipe, all finite."""
+"""Seed → final loss of a configuration, all finite."""
 
 
 @dataclass(frozen=True)
 class Difference:
-    """The loss of recipe B minus the loss of recipe A. The field names are JSON keys.
+    """The loss of configuration B minus the loss of configuration A. The field names are JSON keys.
 
     Attributes:
         mean: Negative if B is better.
         error: Standard error of the mean.
         freedom: Degrees of freedom of the error.
         pairs: Number of seeds in a paired test; 0 for an unpaired test.
-        deviation: Standard deviation of the difference between one run of each recipe.
-        is_borrowed: Whether a recipe's variance comes at least partly from other recipes or from the user.
+        deviation: Standard deviation of the difference between one run of each configuration.
+        is_borrowed: Whether a configuration's variance comes at least partly from other configurations or from the
+            user.
         test: Name of the test.
     """
 
@@ -67,7 +67,12 @@ class Difference:
         return t_tail(self.t, self.freedom)
 
     def verdict(self, tie: float = DEFAULT_TIE_MARGIN) -> Verdict:
-        """Return `shown` if the 95% CI excludes 0, `equal` if the 90% CI is within ±tie (TOST), else `undecided`."""
+        """Classify the difference by its confidence interval (CI).
+
+        Returns:
+            `shown` (significant) if the 95% CI excludes 0, `equal` if the 90% CI is within the equivalence margin
+            ±`tie` (two one-sided tests), and otherwise `undecided`.
+        """
         if abs(self.mean) > self.half_width():
             return "shown"
         return "equal" if abs(self.mean) + self.half_width(0.9) <= tie else "undecided"
@@ -78,7 +83,7 @@ class Difference:
         return minimum_detectable_effect(self.freedom) * self.error
 
     def required_seeds(self, effect: float) -> int:
-        """Compute the total seeds per recipe needed to detect a true difference of `effect` with 80% power."""
+        """Compute the total seeds per configuration needed to detect a true difference of `effect` with 80% power."""
         ratio = self.deviation / effect
 
         def degrees_of_freedom(seeds: int) -> float:
@@ -92,44 +97,48 @@ class Difference:
         return seeds
 
 
-def compare_means(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool | None = None) -> Difference | None:
-    """Test the mean loss of B minus the mean loss of A.
+def compare_means(
+    a: Runs, b: Runs, seed_variance: Noise | None = None, *, are_pairs: bool | None = None
+) -> Difference | None:
+    """Test the mean loss of configuration B minus the mean loss of configuration A.
 
-    If both recipes have the same seeds and no variance is borrowed from a larger study, this is the paired t-test.
+    If A and B have the same seeds and no variance is borrowed from other configurations, this is the paired t-test.
     Otherwise the test is unpaired and uses every run, unless runs with the same seed are clearly correlated and pairing
     gives the narrower interval.
 
     Args:
-        noise: A variance estimate from the whole study or from the user; None uses only these runs.
+        a: Seed → final loss of A.
+        b: Seed → final loss of B.
+        seed_variance: An estimate from a larger set of runs or from the user; None uses only the runs of A and B.
         are_pairs: Force the paired test on the shared seeds (True) or the unpaired test (False).
 
     Returns:
         None if the variance cannot be estimated.
     """
-    a, b = drop_identical_runs(a, noise), drop_identical_runs(b, noise)
+    a, b = drop_identical_runs(a, seed_variance), drop_identical_runs(b, seed_variance)
     if are_pairs is not None:
-        return _paired_test(a, b, noise) if are_pairs else _unpaired_test(a, b, noise)
-    paired, unpaired = _paired_test(a, b, noise), _unpaired_test(a, b, noise)
+        return _paired_test(a, b, seed_variance) if are_pairs else _unpaired_test(a, b, seed_variance)
+    paired, unpaired = _paired_test(a, b, seed_variance), _unpaired_test(a, b, seed_variance)
     if paired is None or unpaired is None:
         return unpaired
     same_seeds = a.keys() == b.keys()
-    if same_seeds and (noise is None or (not noise.is_moderated and noise.has_reliable_sigma)):
+    if same_seeds and (seed_variance is None or (not seed_variance.is_moderated and seed_variance.has_reliable_sigma)):
         return paired
     if not same_seeds and paired.pairs < MIN_PARTIAL_PAIRS:
         return unpaired
-    if noise is None:
+    if seed_variance is None:
         ratio = (paired.deviation / unpaired.deviation) ** 2
         is_correlated = 1 - f_tail(ratio, paired.freedom, max(len(a), len(b)) - 1) < PRETEST_LEVEL
     else:
-        is_correlated = noise.has_seed_effect and paired.is_borrowed
+        is_correlated = seed_variance.has_seed_effect and paired.is_borrowed
     return paired if is_correlated and paired.half_width() < unpaired.half_width() else unpaired
 
 
-def drop_identical_runs(runs: Runs, noise: Noise | None) -> Runs:
-    """If all seeds have the same loss and no sd is given, keep only one run: copies are not replicates."""
-    if len(set(runs.values())) > 1 or (noise is not None and not noise.is_moderated):
+def drop_identical_runs(runs: Runs, seed_variance: Noise | None) -> Runs:
+    """Keep only one run if all seeds have the same loss and no standard deviation (sd) is given."""
+    if len(set(runs.values())) > 1 or (seed_variance is not None and not seed_variance.is_moderated):
         return runs
-    return dict([next(iter(runs.items()))])
+    return dict([next(iter(runs.items()))])  # copies are not replicates
 
 
 def infer_rounding_step(losses: Iterable[float]) -> float:
@@ -138,23 +147,23 @@ def infer_rounding_step(losses: Iterable[float]) -> float:
     return 10.0 ** -next((digits for digits in range(12) if all(round(x, digits) == x for x in values)), 12)
 
 
-def _paired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
+def _paired_test(a: Runs, b: Runs, seed_variance: Noise | None) -> Difference | None:
     differences = [b[seed] - a[seed] for seed in a if seed in b]
-    is_sd_given = noise is not None and not noise.is_moderated
+    is_sd_given = seed_variance is not None and not seed_variance.is_moderated
     if len(differences) < (1 if is_sd_given else 2):
         return None
     sample = sample_variance(differences)
     if any(differences):
-        # Rounded losses can differ by exactly the same amount for every seed. Each has an error of variance step² / 12.
+        # Rounded losses can differ by the same amount for every seed. Rounding adds variance step² / 12 to each.
         sample = Variance(max(sample.value, infer_rounding_step([*a.values(), *b.values()]) ** 2 / 6), sample.df)
     estimate, test = sample, "paired t-test"
-    if noise is not None:
-        prior = Variance(2 * noise.sigma**2, noise.freedom)
+    if seed_variance is not None:
+        prior = Variance(2 * seed_variance.sigma**2, seed_variance.freedom)
         if is_sd_given and prior.value:
             estimate, test = prior, _name_common_sd_test(prior)
-        # Near-identical recipes give a tiny prior. Use the prior only if this pair is not significantly noisier.
+        # Near-identical configurations give a tiny prior. Use it only if this pair is not significantly noisier.
         elif prior.value and f_tail(sample.value / prior.value, sample.df, prior.df) >= PRETEST_LEVEL:
-            # Similar recipes have correlated residuals, so the ANOVA overstates the prior's degrees of freedom.
+            # Similar configurations have correlated residuals, so the ANOVA overstates the prior's degrees of freedom.
             prior = Variance(prior.value, min(prior.df, 2 * sample.df))
             estimate, test = moderate(sample, prior), "moderated paired t-test"
     if not estimate.df:
@@ -163,14 +172,14 @@ def _paired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     return Difference(fmean(differences), sd / math.sqrt(pairs), estimate.df, pairs, sd, estimate is not sample, test)
 
 
-def _unpaired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
+def _unpaired_test(a: Runs, b: Runs, seed_variance: Noise | None) -> Difference | None:
     small, large = sorted((a, b), key=len)
     small_var, large_var = sample_variance(small.values()), sample_variance(large.values())
     max_df = small_var.df + large_var.df
-    if noise is not None:
-        small_var, large_var = noise.variance(small.values()), noise.variance(large.values())
-        max_df = max(max_df, min(max_df + PRIOR_DF, noise.spread_freedom))  # both sides share one prior
-        test = "moderated Welch t-test" if noise.is_moderated else _name_common_sd_test(large_var)
+    if seed_variance is not None:
+        small_var, large_var = seed_variance.variance(small.values()), seed_variance.variance(large.values())
+        max_df = max(max_df, min(max_df + PRIOR_DF, seed_variance.spread_freedom))  # both sides share one prior
+        test = "moderated Welch t-test" if seed_variance.is_moderated else _name_common_sd_test(large_var)
     elif len(small) == 1:
         small_var, test = large_var, "Student's t-test (prediction interval)"
     elif len(small) < len(large) and small_var.df < PRIOR_DF:
@@ -192,17 +201,17 @@ def _name_common_sd_test(common: Variance) -> str:
     return "z-test with the given sd" if math.isinf(common.df) else "t-test with the pooled sd"
 
 
-def max_sd_for_significance(gap: float, seeds: int, other_seeds: int) -> float:
+def max_sd_for_significance(gap: float, num_seeds: int, other_num_seeds: int) -> float:
     """Compute the largest known sd across seeds at which a gap between two means is significant (z-test)."""
-    return abs(gap) / t_quantile(0.975, math.inf) / math.sqrt(1 / seeds + 1 / other_seeds)
+    return abs(gap) / t_quantile(0.975, math.inf) / math.sqrt(1 / num_seeds + 1 / other_num_seeds)
 
 
 def pairing_gain(a: Runs, b: Runs) -> tuple[float, float]:
     """Measure the benefit of pairing by seed.
 
     Returns:
-        The correlation of the two recipes across shared seeds, and the factor by which an unpaired test needs more
-        seeds. Both are NaN if a variance is zero or there are fewer than three shared seeds, since two points are
+        The correlation of the two configurations across shared seeds, and the factor by which an unpaired test needs
+        more seeds. Both are NaN if a variance is zero or there are fewer than three shared seeds, since two points are
         always perfectly correlated.
     """
     common = [seed for seed in a if seed in b]

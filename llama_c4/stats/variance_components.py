@@ -20,7 +20,7 @@ class VarianceComponent:
     Attributes:
         sd: Standard deviation of this component, in nats per token.
         fraction: This component's fraction of the total variance.
-        interval: 95% CI of `fraction`.
+        interval: 95% confidence interval (CI) of `fraction`.
     """
 
     sd: float
@@ -35,7 +35,7 @@ def estimate_variance_components(losses: np.ndarray) -> tuple[VarianceComponent,
     from a generator with a fixed seed.
 
     Args:
-        losses: [I, J], at least 2 x 2.
+        losses: Final losses, [initialization seeds, data seeds], at least 2 x 2.
 
     Raises:
         ValueError: The array is too small, or a loss is not finite.
@@ -46,12 +46,14 @@ def estimate_variance_components(losses: np.ndarray) -> tuple[VarianceComponent,
     mean = losses.mean()
     row_effects, column_effects = losses.mean(axis=1) - mean, losses.mean(axis=0) - mean
     residuals = losses - mean - row_effects[:, None] - column_effects
-    squares = np.array(
+    sums_of_squares = np.array(
         [columns * row_effects @ row_effects, rows * column_effects @ column_effects, (residuals**2).sum()]
     )
     df = np.array([rows - 1, columns - 1, (rows - 1) * (columns - 1)])
-    estimates = _solve_variances(squares / df, rows, columns)
-    samples = _solve_variances(squares / np.random.default_rng(0).chisquare(df, (_NUM_SAMPLES, 3)), rows, columns)
+    estimates = _solve_variances(sums_of_squares / df, rows, columns)
+    samples = _solve_variances(
+        sums_of_squares / np.random.default_rng(0).chisquare(df, (_NUM_SAMPLES, 3)), rows, columns
+    )
     bounds = np.quantile(samples / samples.sum(axis=1, keepdims=True), (0.025, 0.975), axis=0)
     fractions = estimates / estimates.sum() if estimates.sum() else estimates
     row_component, column_component, interaction = (

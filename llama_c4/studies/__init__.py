@@ -1,4 +1,5 @@
-"""Compare recipes across seeds: rankings, significance tests, hyperparameter optima and sequential tests.
+"""Compare configurations across seeds: rankings, significance tests, hyperparameter optima and sequential tests.
 
-A recipe is a configuration apart from its seeds. A study is a set of runs whose losses are comparable.
+In names and output, `recipe` means a configuration apart from its seeds, and `noise` means seed variance. A study is a
+set of runs whose losses are comparable.
 """

@@ -1,4 +1,8 @@
-"""Compute the results of `llama-c4 compare`, which tests recipes (configurations apart from their seeds)."""
+"""Compute the results of `llama-c4 compare`, which tests loss differences between configurations across seeds.
+
+In names, `recipe` means a configuration apart from its seeds, and `noise` means seed variance. A run has "failed" if
+its loss is not finite.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +24,16 @@ from llama_c4.studies.study import LossTable
 
 @dataclass(frozen=True)
 class Comparison:
-    """The comparison of every recipe of a study with a reference recipe.
+    """The comparison of every configuration with a reference configuration.
 
     Attributes:
-        ranking: Ranking of the recipes that have no failed runs.
-        finite: Final losses of all recipes, without the failed runs.
-        noise: Variance estimate used in the tests; None if each test uses only the runs of its two recipes.
-        reference: The first recipe if there are two, otherwise the best recipe.
-        contrasts: Recipe → test of its finished runs against the reference, if a test is possible.
-        tie: Equivalence margin, in nats per token.
+        study: The final losses of all runs.
+        ranking: Ranking of the configurations that have no failed runs.
+        finite: Final losses of all configurations, without the failed runs.
+        noise: Variance estimate used in the tests; None if each test uses only the runs of its two configurations.
+        reference: The first configuration if there are two, otherwise the best configuration.
+        contrasts: Configuration → test of its finished runs against the reference, if a test is possible.
+        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
     """
 
     study: LossTable
@@ -42,16 +47,19 @@ class Comparison:
 
     @property
     def names(self) -> list[str]:
-        """Recipe names: in the given order if there are two, otherwise by rank with failed recipes last."""
+        """Configuration names: in the given order if there are two, otherwise by rank, with failures last."""
         ranked = [entry.recipe for entry in self.ranking.entries] if len(self.study.losses) > 2 else []
         return list(dict.fromkeys([*ranked, *self.study.losses]))
 
     def is_complete(self, name: str) -> bool:
-        """Check that neither a recipe nor the reference has failed runs."""
+        """Check that neither a configuration nor the reference has failed runs."""
         return name in self.ranking.losses and self.reference in self.ranking.losses
 
     def verdict(self, name: str) -> Verdict:
-        """Classify a recipe's difference from the reference. With three or more recipes, use the simultaneous CI."""
+        """Classify a configuration's difference from the reference as `shown` (significant), `equal` or `undecided`.
+
+        With three or more configurations, this uses the simultaneous confidence interval.
+        """
         contrast = self.contrasts[name]
         if contrast.recipes == 2:
             return contrast.difference.verdict(self.tie)
@@ -59,10 +67,10 @@ class Comparison:
         return "shown" if low > 0 or high < 0 else "equal" if max(-low, high) <= self.tie else "undecided"
 
     def summarize(self, name: str) -> tuple[float | None, float | None, float | None]:
-        """Compute the mean, sd and median of a recipe's finished runs; None where unknown."""
+        """Compute the mean, standard deviation and median of a configuration's finished runs; None where unknown."""
         if name not in self.finite:
             return None, None, None
-        if self.study.is_mean:
+        if self.study.is_mean:  # the input has only each configuration's mean, not individual runs
             return next(iter(self.study.losses[name].values())), self.study.reported_sds.get(name), None
         losses = self.finite[name].values()
         return fmean(losses), math.sqrt(sample_variance(losses).value) if len(losses) > 1 else None, median(losses)
@@ -71,33 +79,35 @@ class Comparison:
 def compare(
     study: LossTable, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None, paired: bool | None = None
 ) -> Comparison:
-    """Test the differences between the recipes of a study.
+    """Test the loss differences between configurations.
 
     Args:
-        noise: Known sd across seeds, which replaces the study's estimate.
-        paired: Force paired or unpaired tests.
+        study: The final losses of all runs.
+        tie: Equivalence margin, in nats per token.
+        noise: Known standard deviation across seeds, which replaces the estimate from `study`.
+        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
 
     Raises:
-        DataError: The table has means without an sd, or paired tests were requested without shared seeds.
+        DataError: `study` has means without a standard deviation, or paired tests were requested without shared seeds.
     """
     losses, known_noise = study.prepare_samples(noise)
-    ranking, finite = rank_recipes(losses, known_noise=known_noise, paired=paired), drop_failed_runs(losses)
-    estimate = ranking.noise or estimate_moderated_noise(finite)
+    ranking, finite_losses = rank_recipes(losses, known_noise=known_noise, paired=paired), drop_failed_runs(losses)
+    seed_variance = ranking.noise or estimate_moderated_noise(finite_losses)
     if len(losses) == 2:
-        reference, shared_noise, contrasts, untested = next(iter(losses)), known_noise, {}, list(finite)
+        reference, shared_noise, contrasts, untested = next(iter(losses)), known_noise, {}, list(finite_losses)
     else:
-        reference = (order_by_mean(losses) or order_by_mean(finite) or list(losses))[0]
-        shared_noise, contrasts = estimate, dict(ranking.contrasts)
-        untested = [name for name in finite if name not in ranking.losses]
+        reference = (order_by_mean(losses) or order_by_mean(finite_losses) or list(losses))[0]
+        shared_noise, contrasts = seed_variance, dict(ranking.contrasts)
+        untested = [name for name in finite_losses if name not in ranking.losses]
     for name in untested:
-        if name == reference or reference not in finite:
+        if name == reference or reference not in finite_losses:
             continue
         if paired:
-            check_pairs(finite, reference, name)
-        if diff := compare_means(finite[reference], finite[name], shared_noise, are_pairs=paired):
-            contrasts[name] = Contrast(diff, len(finite))
-    warnings = [*study.warnings, *check_losses(study.losses, estimate, is_mean=study.is_mean)]
-    return Comparison(study, ranking, finite, shared_noise, reference, contrasts, tie, warnings)
+            check_pairs(finite_losses, reference, name)
+        if diff := compare_means(finite_losses[reference], finite_losses[name], shared_noise, are_pairs=paired):
+            contrasts[name] = Contrast(diff, len(finite_losses))
+    warnings = [*study.warnings, *check_losses(study.losses, seed_variance, is_mean=study.is_mean)]
+    return Comparison(study, ranking, finite_losses, shared_noise, reference, contrasts, tie, warnings)
 
 
 def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
@@ -119,12 +129,12 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
         row["diverged"] = len(runs) - len(comparison.finite.get(name, ()))
         row["mean"], row["sd"], row["median"] = (None,) * 3 if row["diverged"] else comparison.summarize(name)
         if not study.is_mean:
-            row["losses"] = _nonfinite_to_none({draw.seed: loss for draw, loss in runs.items()})
+            row["losses"] = _nonfinite_to_none({pairing_key.seed: loss for pairing_key, loss in runs.items()})
         if len(study.losses) > 2 and entry is not None and entry.may_be_best is not None:
             interval = None if entry.behind_low is None else [entry.behind_low, entry.behind_high]
             row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
         if name in comparison.contrasts:
-            # Use a separate key if runs failed, so that a script reading `difference` cannot pick a diverging recipe.
+            # Use a separate key if runs failed, so that scripts reading `difference` cannot pick an unstable config.
             key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
             (result if len(study.losses) == 2 else row)[key] = _contrast_to_json(comparison, name)
         result["recipes"].append(row)

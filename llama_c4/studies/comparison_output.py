@@ -1,4 +1,8 @@
-"""Format the results of `llama-c4 compare` for a terminal, or as a table for a paper."""
+"""Format the results of `llama-c4 compare` for a terminal, or as a table for a paper.
+
+In names and output, `recipe` means a configuration apart from its seeds. `comparison.finite` holds the losses of the
+runs that did not diverge, `comparison.noise` is the seed variance, and `comparison.tie` is the equivalence margin.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +39,14 @@ _NO_VARIANCE = (
 
 
 def build_table(comparison: Comparison) -> Table:
-    """Build one row per recipe, with the methods and warnings as notes."""
-    finite, reference = comparison.finite, comparison.reference
+    """Build one row per configuration, with the methods and warnings as notes."""
+    finite_losses, reference = comparison.finite, comparison.reference
     reference_mean = comparison.summarize(reference)[0]
     worse = {entry.recipe for entry in comparison.ranking.entries if entry.may_be_best is False}
     rows: list[list[Cell]] = []
     for name in comparison.names:
         mean, sd, _ = comparison.summarize(name)
-        contrast, count = comparison.contrasts.get(name), len(finite.get(name, ()))
+        contrast, count = comparison.contrasts.get(name), len(finite_losses.get(name, ()))
         diff = None if name == reference or mean is None or reference_mean is None else mean - reference_mean
         result = "reference" if name == reference else "worse (one run, no CI)" if name in worse else "not tested"
         if contrast is not None:
@@ -61,15 +65,15 @@ def build_table(comparison: Comparison) -> Table:
 
 def format_text(comparison: Comparison) -> str:
     """Format the human-readable report."""
-    names, measured = comparison.names, comparison.study.source
+    names, loss_source = comparison.names, comparison.study.source
     if len(names) == 1:
-        lines = [f"{names[0]}, {measured}: only one recipe; pass a second recipe to compare"]
+        lines = [f"{names[0]}, {loss_source}: only one recipe; pass a second recipe to compare"]
         facts = [("loss", _format_summary(comparison, names[0]))]
     elif len(names) == 2:
-        lines, facts = [f"{names[1]} vs. {names[0]}, {measured}"], list(_describe_two_recipes(comparison))
+        lines, facts = [f"{names[1]} vs. {names[0]}, {loss_source}"], list(_describe_two_recipes(comparison))
     else:
         lines = [
-            f"{format_count(len(names), 'recipe')}, {measured}, lowest mean first",
+            f"{format_count(len(names), 'recipe')}, {loss_source}, lowest mean first",
             *_format_table_lines(comparison),
             "",
         ]
@@ -88,17 +92,17 @@ def _format_table_lines(comparison: Comparison) -> list[str]:
 
 
 def _describe_two_recipes(comparison: Comparison) -> Facts:
-    study, finite = comparison.study, comparison.finite
+    study, losses = comparison.study, comparison.finite
     a, b = comparison.names
     for name in (a, b):
         yield "loss", f"{name}: {_format_summary(comparison, name)}"
-    if len(finite) < 2:
+    if len(losses) < 2:
         yield "result", "no test: both recipes need a finished run"
         return
     if (contrast := comparison.contrasts.get(b)) is None:
         yield (
             "difference",
-            f"{fmean(finite[b].values()) - fmean(finite[a].values()):+.4f}{_format_caveats(comparison, b)}",
+            f"{fmean(losses[b].values()) - fmean(losses[a].values()):+.4f}{_format_caveats(comparison, b)}",
         )
         yield "result", _NO_VARIANCE
         return
@@ -112,8 +116,11 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
         yield "with eval noise", f"95% CI {interval}, including the sampling error of the validation text"
     elif study.pairing and comparison.is_complete(b):
         yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
-    if math.isfinite(correlation := pairing_gain(finite[a], finite[b])[0]):
-        yield "correlation", f"{correlation:.2f} across {len(finite[a].keys() & finite[b].keys())} shared seeds"
+    if math.isfinite(correlation := pairing_gain(losses[a], losses[b])[0]):
+        yield (
+            "correlation",
+            f"{correlation:.2f} across {len(losses[a].keys() & losses[b].keys())} shared seeds",
+        )
     yield "detectable effect", f"{diff.detectable_effect:.4f} at 80% power"
     result = {
         "shown": f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
@@ -136,11 +143,11 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
         return
     yield from _describe_seed_variance(comparison)
     if (
-        pairs := f"some runs with the same seed are not paired: {study.unpaired_reason}"
+        pairing_note := f"some runs with the same seed are not paired: {study.unpaired_reason}"
         if study.unpaired_reason
         else study.pairing
     ):
-        yield "pairs", pairs
+        yield "pairs", pairing_note
     yield (
         "detectable effect",
         f"{ranking.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
@@ -158,13 +165,14 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
 
 
 def _advise(comparison: Comparison, name: str) -> Facts:
+    """Yield the number of seeds that would settle an inconclusive test, unless an outlier needs inspection first."""
     pair = (comparison.reference, name)
     if name not in comparison.contrasts or comparison.verdict(name) != "undecided":
         return
     if comparison.study.is_mean or find_outliers(comparison.finite, comparison.ranking.noise).keys().isdisjoint(pair):
-        seeds = min(len(comparison.finite[recipe]) for recipe in pair)
+        num_seeds = min(len(comparison.finite[recipe]) for recipe in pair)
         scope = "for the best two, " if len(comparison.study.losses) > 2 else ""
-        yield "next", scope + advise_seeds(comparison.contrasts[name].difference, seeds, comparison.tie)
+        yield "next", scope + advise_seeds(comparison.contrasts[name].difference, num_seeds, comparison.tie)
 
 
 def _describe_seed_variance(comparison: Comparison) -> Facts:
@@ -175,7 +183,7 @@ def _describe_seed_variance(comparison: Comparison) -> Facts:
 def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
     study = comparison.study
     a, b = comparison.finite.values()
-    seeds = [format_seed(draw) for draw in a if draw in b]
+    seeds = [format_seed(pairing_key) for pairing_key in a if pairing_key in b]
     if not seeds:
         return f"none: {study.unpaired_reason or ('only means are known' if study.is_mean else 'no seed in common')}"
     if not diff.pairs:

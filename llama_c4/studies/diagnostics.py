@@ -1,4 +1,8 @@
-"""Warn about losses that undermine a test: failed runs, identical losses, rounding, outliers and a wrong `--noise`."""
+"""Warn about losses that undermine a significance test.
+
+The checks cover failed runs (the loss is not finite), identical losses, rounding, outliers, and a standard deviation
+across seeds (`--noise`) that contradicts the data.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +21,22 @@ MAX_WARNINGS = 3
 
 
 def drop_failed_runs(losses: Losses) -> dict[str, dict[Any, float]]:
-    """Drop failed runs, then drop recipes that have no runs left."""
+    """Drop failed runs, then drop configurations that have no runs left."""
     finite = {name: {seed: x for seed, x in runs.items() if math.isfinite(x)} for name, runs in losses.items()}
     return {name: runs for name, runs in finite.items() if runs}
 
 
 def format_seed(seed: Any) -> str:
-    """Format a seed or a `PairingKey`."""
+    """Format a seed or the seed of a `study.PairingKey`."""
     return str(getattr(seed, "seed", seed))
 
 
-def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
-    """Map each recipe that has an outlying run to the seed of that run, lowest mean first.
+def find_outliers(losses: Losses, seed_variance: Noise | None) -> dict[str, Any]:
+    """Map each configuration that has an outlying run to the seed of that run, lowest mean first.
 
-    The run furthest from each recipe's median is tested by its externally studentized residual, at `PRETEST_LEVEL` with
-    a Bonferroni correction for all runs. The test uses the variance of the recipe's other runs or the study's variance,
-    whichever is larger.
+    The run furthest from each configuration's median is tested by its externally studentized residual, at
+    `PRETEST_LEVEL` with a Bonferroni correction for all runs. The test uses the variance of the configuration's other
+    runs or the variance estimated from all configurations, whichever is larger.
     """
     losses = {name: runs for name, runs in drop_failed_runs(losses).items() if len(set(runs.values())) > 1}
     samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
@@ -48,33 +52,35 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
         other_losses = [loss for seed, loss in runs.items() if seed != suspect]
         other_variance = sample_variance(other_losses)
         squares = total_squares - samples[name].value * samples[name].df + other_variance.value * other_variance.df
-        study_variance = Variance(squares / (total_df - 1), total_df - 1)
+        shared_variance = Variance(squares / (total_df - 1), total_df - 1)
         if center > cutoff:
-            study_variance = other_variance  # recipes far from the best often vary much more
-        elif noise is not None and noise.recipes > 2:
-            # Unstable recipes would inflate a pooled variance and mask the outlier, so use the median-based prior.
+            shared_variance = other_variance  # configurations far from the best often vary much more
+        elif seed_variance is not None and seed_variance.recipes > 2:
+            # Unstable configurations would inflate a pooled variance and mask the outlier, so use the median variance.
             # A median is about half as efficient as a mean, hence half the degrees of freedom.
-            study_variance = Variance(noise.spread**2, noise.spread_freedom / 2)
-        variance = max(other_variance.value, study_variance.value, infer_rounding_step(runs.values()) ** 2 / 12)
+            shared_variance = Variance(seed_variance.spread**2, seed_variance.spread_freedom / 2)
+        variance = max(other_variance.value, shared_variance.value, infer_rounding_step(runs.values()) ** 2 / 12)
         t = (runs[suspect] - fmean(other_losses)) / math.sqrt(variance * (1 + 1 / len(other_losses)))
-        if t_tail(t, study_variance.df) * (total_df + len(losses)) < PRETEST_LEVEL:
+        if t_tail(t, shared_variance.df) * (total_df + len(losses)) < PRETEST_LEVEL:
             outliers[name] = suspect
     return outliers
 
 
-def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) -> list[str]:
-    """List the warnings for a study.
+def check_losses(losses: Losses, seed_variance: Noise | None, *, is_mean: bool = False) -> list[str]:
+    """List the warnings about a set of losses.
 
     Args:
-        is_mean: Whether each recipe's losses are copies of its mean, as in a table of means.
+        losses: Configuration → seed → final loss.
+        seed_variance: The estimate that the tests use, if any.
+        is_mean: Whether each configuration's losses are copies of its mean, because individual runs are unknown.
     """
     losses = {name or "the recipe": runs for name, runs in losses.items()}
     finite = drop_failed_runs(losses)
     checks = {"failed runs": _check_failed_runs(losses, finite)}
     if not is_mean:
         checks["identical losses"] = _check_identical_losses(finite)
-        checks["an outlier"] = _check_outliers(finite, noise)
-        checks["a larger sd than given"] = _check_given_sd(finite, noise)
+        checks["an outlier"] = _check_outliers(finite, seed_variance)
+        checks["a larger sd than given"] = _check_given_sd(finite, seed_variance)
     warnings = []
     for problem, check in checks.items():
         messages = list(check)
@@ -82,7 +88,7 @@ def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) 
         if len(messages) > MAX_WARNINGS:
             warnings.append(f"other recipes with {problem}: {len(messages) - MAX_WARNINGS:,}")
     step = infer_rounding_step(loss for runs in finite.values() for loss in runs.values())
-    if noise is not None and step > noise.spread:
+    if seed_variance is not None and step > seed_variance.spread:
         warnings.append(
             f"losses appear rounded to {step:g}, more than the sd across seeds, so differences can be off by {step:g} "
             "beyond their CI. Use more decimals"
@@ -108,8 +114,8 @@ def _check_identical_losses(losses: Losses) -> Iterator[str]:
             )
 
 
-def _check_outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
-    for name, seed in find_outliers(losses, noise).items():
+def _check_outliers(losses: Losses, seed_variance: Noise | None) -> Iterator[str]:
+    for name, seed in find_outliers(losses, seed_variance).items():
         runs = losses[name]
         yield (
             f"{name}: seed {format_seed(seed)} is an outlier (loss {runs[seed]:.4f}, median "
@@ -117,10 +123,10 @@ def _check_outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
         )
 
 
-def _check_given_sd(losses: Losses, noise: Noise | None) -> Iterator[str]:
-    if noise is None or math.isfinite(noise.spread_freedom):
+def _check_given_sd(losses: Losses, given: Noise | None) -> Iterator[str]:
+    if given is None or math.isfinite(given.spread_freedom):  # `--noise` has infinite degrees of freedom
         return
     for name, runs in losses.items():
         value, df = sample_variance(runs.values())
-        if df and f_tail(value / noise.spread**2, df, math.inf) * len(losses) < PRETEST_LEVEL:
-            yield f"{name}: its sd {math.sqrt(value):.4f} contradicts --noise={noise.spread:g}, so its CI is too narrow"
+        if df and f_tail(value / given.spread**2, df, math.inf) * len(losses) < PRETEST_LEVEL:
+            yield f"{name}: its sd {math.sqrt(value):.4f} contradicts --noise={given.spread:g}, so its CI is too narrow"

@@ -1,4 +1,8 @@
-"""Describe significance tests, their assumptions and sample sizes, with the same wording for every command."""
+"""Describe significance tests, their assumptions and sample sizes, with the same wording for every command.
+
+A `Contrast` is a test of the loss difference between two configurations (`recipes` in names and output). In field
+names, `freedom` means degrees of freedom, and `spread` is the standard deviation across seeds.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
 
 
 def drop_redundant_columns(table: Table) -> Table:
-    """Drop t, empty columns, `failed` if no run failed, and `test` if all rows use the same test."""
+    """Drop the columns `t`, `failed` if no run failed, `test` if all rows use the same test, and any empty column."""
     kept_columns = []
     for column, name in enumerate(table.header):
         values = {str(row[column]) for row in table.rows} - {""}
@@ -54,11 +58,11 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
     if not contrasts:
         return "No significance test was possible."
     tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))
-    recipes = max(contrast.recipes for contrast in contrasts)
+    num_configs = max(contrast.recipes for contrast in contrasts)
     text = f"Final losses were compared by a two-sided {tests}, assuming independent seeds and normal errors."
-    if recipes > 2:
-        text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {recipes:,} recipes."
-    if "moderated" in tests and recipes > 2:
+    if num_configs > 2:
+        text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {num_configs:,} recipes."
+    if "moderated" in tests and num_configs > 2:
         return (
             f"{text} Small variances were shrunk towards the variance of the best recipes. If variances or "
             "correlations differ widely, the family-wise error rate exceeds 5% (7% in simulations with 3 seeds)."
@@ -73,22 +77,35 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
     return text
 
 
-def describe_noise(noise: Noise, source: str = "") -> str:
-    """Format the sd across seeds and how it was estimated. `source` names the runs used, such as `of stage 20m`."""
-    if math.isinf(noise.spread_freedom):
-        return f"{noise.spread:.4f} (as given)"
-    estimator = "median-based" if noise.is_moderated and noise.recipes > 2 else "pooled"
-    origin = f"{format_count(noise.recipes, 'recipe')} {source}".rstrip()
-    text = f"{noise.spread:.4f} ({estimator}, from {origin}, df = {noise.spread_freedom:g})"
-    return f"{text}; the seed explains {noise.share:.0%} of the variance" if noise.has_seed_effect else text
+def describe_noise(seed_variance: Noise, source: str = "") -> str:
+    """Format the standard deviation across seeds and how it was estimated.
+
+    `source` names the runs that it comes from, such as `of stage 20m`.
+    """
+    if math.isinf(seed_variance.spread_freedom):
+        return f"{seed_variance.spread:.4f} (as given)"
+    estimator = "median-based" if seed_variance.is_moderated and seed_variance.recipes > 2 else "pooled"
+    origin = f"{format_count(seed_variance.recipes, 'recipe')} {source}".rstrip()
+    text = f"{seed_variance.spread:.4f} ({estimator}, from {origin}, df = {seed_variance.spread_freedom:g})"
+    return (
+        f"{text}; the seed explains {seed_variance.share:.0%} of the variance"
+        if seed_variance.has_seed_effect
+        else text
+    )
 
 
-def advise_seeds(diff: Difference, seeds: int, tie: float) -> str:
-    """Recommend a sample size for an inconclusive difference. `seeds` is the smaller of the two seed counts."""
-    effect = max(tie, abs(diff.mean))
+def advise_seeds(diff: Difference, num_seeds: int, equivalence_margin: float) -> str:
+    """Recommend a sample size for an inconclusive difference.
+
+    Args:
+        diff: The test of two configurations.
+        num_seeds: Seed count of the configuration that has fewer seeds.
+        equivalence_margin: Smallest loss difference that matters, in nats per token.
+    """
+    effect = max(equivalence_margin, abs(diff.mean))
     required_seeds = diff.required_seeds(effect)
-    if required_seeds <= seeds and diff.detectable_effect <= effect:
-        plan = f"compare only these two recipes, on {max(3, seeds)} new seeds"
+    if required_seeds <= num_seeds and diff.detectable_effect <= effect:
+        plan = f"compare only these two recipes, on {max(3, num_seeds)} new seeds"
     else:
-        plan = f"detecting {effect:.2g} needs about {max(required_seeds, seeds + 1):,} seeds per recipe in total"
+        plan = f"detecting {effect:.2g} needs about {max(required_seeds, num_seeds + 1):,} seeds per recipe in total"
     return f"{plan} (run them all, then test once)"

@@ -1,6 +1,7 @@
 """Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep.
 
-A response is the loss as a function of that hyperparameter. A recipe is a configuration apart from its seeds.
+A response is the loss as a function of that hyperparameter. In names, `recipe` means a configuration apart from its
+seeds, and `noise` means seed variance.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _MODEL_SIZE_PATTERN = re.compile(
     r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*|[\d.]+[kmb]",
     re.IGNORECASE,
 )
-"""Matches the model size in a table's recipe name, such as `model=20m`, `n_layer=6` or `90M`."""
+"""Matches the model size in a table's configuration name, such as `model=20m`, `n_layer=6` or `90M`."""
 _SIGNIFICANT_DIGITS = 3
 _EXTRA_SEEDS = 2
 
@@ -46,12 +47,14 @@ class Optimum:
     """One response (loss against a hyperparameter, with all other settings fixed) and its estimated optimum.
 
     Attributes:
+        key: The hyperparameter's dotted key.
         label: The fixed settings that distinguish this response from the others; empty if it is the only response.
         losses: Value → seed → loss, sorted by value.
+        scale: The axis of the fit, such as logarithmic.
         fit: The estimated optimum; None if every value has a diverged run.
         noise: The variance across seeds at this model size; None if it is unknown.
         off_axis: For each value that `scale` cannot transform, such as 0 or a beta of 1, its loss minus the best
-            value's loss; None if the difference has no CI.
+            value's loss; None if the difference has no confidence interval.
         runs: The runs of the best value; empty if the losses come from a table.
     """
 
@@ -101,11 +104,12 @@ class Optimum:
 
 @dataclass(frozen=True)
 class Optima:
-    """The responses to one hyperparameter in a study.
+    """All responses to one hyperparameter.
 
     Attributes:
+        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
         size_scaling: How the optimum scales with model size, if the responses differ only in model size.
-        warnings: Messages that name skipped recipes and suspicious runs.
+        warnings: Messages that name skipped configurations and suspicious runs.
     """
 
     key: str
@@ -117,7 +121,10 @@ class Optima:
 
 @dataclass
 class _Series:
-    """Recipes that differ only in the hyperparameter, keyed by its value. Series of equal `size` share a prior."""
+    """Configurations that differ only in the hyperparameter, keyed by its value.
+
+    Series with the same model `size` share an estimate of the seed variance.
+    """
 
     name: str
     size: Hashable
@@ -132,6 +139,9 @@ def estimate_optima(
     """Estimate the optima of a hyperparameter from the runs that have a final loss.
 
     Args:
+        runs: The runs of the sweep.
+        key: The hyperparameter's dotted key.
+        tie: Equivalence margin, in nats per token.
         noise: Standard deviation across seeds, known from other runs; it replaces the estimates.
 
     Raises:
@@ -149,7 +159,7 @@ def estimate_optima(
     settings = [_drop_setting(group[0].runs[0], key).settings for group in swept.values()]
     names, series = dict(zip(swept, build_run_labels(settings), strict=True)), []
     for identity, group in groups.items():
-        # A set, because the hyperparameter itself may change the size.
+        # A set, because the hyperparameter itself may change the model size.
         size = frozenset(run.num_parameters for recipe in group.values() for run in recipe.runs) - {None}
         losses = {value: recipe.losses for value, recipe in group.items()}
         series.append(_Series(names.get(identity, ""), size, losses, group))
@@ -189,10 +199,10 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
 def estimate_optima_from_table(
     study: LossTable, key: str, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None
 ) -> Optima:
-    """Estimate the optima from a table whose recipe names contain their settings, such as `lr=0.004 beta2=0.99`.
+    """Estimate the optima from a table whose configuration names contain their settings, such as `lr=0.004 beta2=0.99`.
 
     Raises:
-        DataError: No two recipes differ only in the hyperparameter, or a run is listed twice.
+        DataError: No two configurations differ only in the hyperparameter, or a run is listed twice.
     """
     groups: dict[tuple[str, ...], _Series] = {}
     series_by_recipe: dict[str, _Series] = {}
@@ -277,16 +287,24 @@ def _choose_scale(key: str, values: Iterable[float]) -> Scale:
     return scale
 
 
-def _estimate_all(key: str, all_series: Sequence[_Series], sd: float | None, tie: float) -> list[Optimum]:
+def _estimate_all(
+    key: str, all_series: Sequence[_Series], known_sd: float | None, equivalence_margin: float
+) -> list[Optimum]:
     by_size: dict[Hashable, list[_Series]] = {}
     for series in all_series:
         by_size.setdefault(series.size, []).append(series)
-    noises = {size: Noise.from_sd(sd) if sd else _estimate_noise(group) for size, group in by_size.items()}
-    return [_estimate(key, series, noises[series.size], tie) for series in all_series if len(series.losses) > 1]
+    seed_variances = {
+        size: Noise.from_sd(known_sd) if known_sd else _estimate_noise(group) for size, group in by_size.items()
+    }
+    return [
+        _estimate(key, series, seed_variances[series.size], equivalence_margin)
+        for series in all_series
+        if len(series.losses) > 1
+    ]
 
 
 def _estimate_noise(group: Sequence[_Series]) -> Noise | None:
-    """Estimate the variance from the runs or, for a table of means, from their reported sds."""
+    """Estimate the variance from the runs or, for a table of means, from its reported standard deviations."""
     recipe_losses = [runs for series in group for runs in series.losses.values()]
     reported = pool_reported_sds(summary for series in group for summary in series.summaries if summary[1] > 0)
     return reported or estimate_moderated_noise({str(index): runs for index, runs in enumerate(recipe_losses)})
@@ -300,23 +318,28 @@ def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[
     return list(dict.fromkeys(warnings))
 
 
-def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Optimum:
+def _estimate(key: str, series: _Series, seed_variance: Noise | None, equivalence_margin: float) -> Optimum:
     losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
-    fit = fit_optimum({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    fit = fit_optimum(
+        {value: runs for value, runs in losses.items() if value in scale},
+        seed_variance,
+        tie=equivalence_margin,
+        scale=scale,
+    )
     off_axis = {
-        value: compare_means(losses[fit.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
+        value: compare_means(losses[fit.best], runs, seed_variance) if all(map(math.isfinite, runs.values())) else None
         for value, runs in losses.items()
         if fit and value not in scale
     }
     best_runs = series.recipes[fit.best].runs if fit and series.recipes else ()
-    return Optimum(key, series.name, losses, scale, noise, fit, off_axis, best_runs)
+    return Optimum(key, series.name, losses, scale, seed_variance, fit, off_axis, best_runs)
 
 
 def suggest_next_sweep(optimum: Optimum) -> str:
     """Build the command of a sweep that refines an optimum.
 
     Returns:
-        An empty string if no further sweep would help, or if this version cannot load the run's config.
+        An empty string if no further sweep would help, or if this llama_c4 release cannot load the run's config.
     """
     seeds = sorted({run.seed for run in optimum.runs if isinstance(run.seed, int)})
     if optimum.fit is None or not seeds:

@@ -1,4 +1,8 @@
-"""Format the hyperparameter optima of `llama-c4 response` as text, a result table or JSON."""
+"""Format the hyperparameter optima of `llama-c4 response` as text, a result table or JSON.
+
+A response is the loss as a function of the hyperparameter. In field names, `noise` is the seed variance, `spread` its
+standard deviation, and `freedom` its degrees of freedom.
+"""
 
 from __future__ import annotations
 
@@ -60,15 +64,18 @@ def tabulate_optima(optima: Optima) -> Table:
         [*_describe_fit_methods(optima), "An empty CI limit is unknown or beyond the tested values."],
     )
     for optimum in optima.responses:
-        fit, noise = optimum.fit, optimum.noise
+        fit, seed_variance = optimum.fit, optimum.noise
         minimum = fit.minimum if fit else None
-        interval = fit.interval if fit and noise else (None, None)
+        interval = fit.interval if fit and seed_variance else (None, None)
         values = [fit.best if fit else None, minimum.optimum if minimum else None, *interval]
         numbers = [
             Number(value, "g" if value is None else f".{max(0, optimum.count_decimals(value))}f") for value in values
         ]
-        method = "cubic fit" if minimum else "bracket" if fit and noise else ""
-        variance = [Number(noise.spread if noise else None, ".4f"), Number(noise.spread_freedom if noise else None)]
+        method = "cubic fit" if minimum else "bracket" if fit and seed_variance else ""
+        variance = [
+            Number(seed_variance.spread if seed_variance else None, ".4f"),
+            Number(seed_variance.spread_freedom if seed_variance else None),
+        ]
         rows.append([optimum.label, Number(optimum.num_runs, "d"), *numbers, method, *variance])
         notes += [f"{optimum.label} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
     if optima.size_scaling:
@@ -95,10 +102,12 @@ def _describe_fit_methods(optima: Optima) -> list[str]:
     return sentences
 
 
-def _describe_optimum(optimum: Optimum, tie: float) -> list[tuple[str, str]]:
+def _describe_optimum(optimum: Optimum, equivalence_margin: float) -> list[tuple[str, str]]:
     rows = [("optimum", format_optimum(optimum))]
     if optimum.fit and (minimum := optimum.fit.minimum):
-        rows.append(("plateau", f"{_format_range(optimum, minimum.plateau)}: within {tie:g} of the minimum loss"))
+        rows.append(
+            ("plateau", f"{_format_range(optimum, minimum.plateau)}: within {equivalence_margin:g} of the minimum loss")
+        )
         if (misfit := minimum.curve.misfit or 0.0) > 1.05:
             rows.append(("lack of fit", f"residuals are {misfit:.1f} standard errors, which widens the CI"))
     rows += [("seed sd", _format_noise(optimum.noise)), *_describe_unfitted_values(optimum)]
@@ -124,11 +133,19 @@ def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
     return rows
 
 
-def _describe_transfer(transfer: Transfer, tie: float) -> list[tuple[str, str]]:
+def _describe_transfer(transfer: Transfer, equivalence_margin: float) -> list[tuple[str, str]]:
+    """Describe how the optimum scales with model size, and the loss increase from reusing the smallest model's optimum.
+
+    `transfer.cost` is that increase for the largest model, and `transfer.most` is its upper confidence bound.
+    """
     small, large = formatting.format_compact(transfer.sizes[0]), formatting.format_compact(transfer.sizes[-1])
     low, high = transfer.interval
     caveat = "; a line through two points" if len(transfer.sizes) == 2 else ""
-    result = "the optimum transfers" if transfer.most < tie else f"cannot rule out a loss increase above {tie:g}"
+    result = (
+        "the optimum transfers"
+        if transfer.most < equivalence_margin
+        else f"cannot rule out a loss increase above {equivalence_margin:g}"
+    )
     delta = f"Δ loss {transfer.cost:.4f}, at most {transfer.most:.4f}"
     return [
         ("size scaling", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
@@ -150,11 +167,11 @@ def _format_range(optimum: Optimum, bounds: Bounds) -> str:
 
 def optima_to_json(optima: Optima) -> dict[str, Any]:
     """Convert to JSON values. The top-level `noise` is the estimate with the most degrees of freedom."""
-    noises = [optimum.noise for optimum in optima.responses if optimum.noise]
+    seed_variances = [optimum.noise for optimum in optima.responses if optimum.noise]
     return {
         "over": optima.key,
         "tie": optima.tie,
-        "noise": _noise_to_json(max(noises, key=lambda noise: noise.spread_freedom, default=None)),
+        "noise": _noise_to_json(max(seed_variances, key=lambda noise: noise.spread_freedom, default=None)),
         "responses": [_optimum_to_json(optimum) for optimum in optima.responses],
         "over_sizes": optima.size_scaling and dataclasses.asdict(optima.size_scaling),
         "methods": " ".join(_describe_fit_methods(optima)),
@@ -165,7 +182,7 @@ def optima_to_json(optima: Optima) -> dict[str, Any]:
 def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     """Convert one optimum to JSON values.
 
-    Keys with terse names: `others` labels the other settings, `walls` lists the values that diverged, and `beyond` and
+    Keys with terse names: `others` labels the fixed settings, `walls` lists the values that diverged, and `beyond` and
     `between` are the suggested values outside and inside the tested range.
     """
     fit = optimum.fit
@@ -189,8 +206,12 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     }
 
 
-def _noise_to_json(noise: Noise | None) -> dict[str, Any] | None:
-    return None if noise is None else {"spread": noise.spread, "freedom": _finite_or_none(noise.spread_freedom)}
+def _noise_to_json(seed_variance: Noise | None) -> dict[str, Any] | None:
+    return (
+        None
+        if seed_variance is None
+        else {"spread": seed_variance.spread, "freedom": _finite_or_none(seed_variance.spread_freedom)}
+    )
 
 
 def _difference_to_json(difference: Difference | None) -> dict[str, Any] | None:

@@ -1,4 +1,7 @@
-"""Preregister a study's question before its first result, to distinguish confirmatory from exploratory findings."""
+"""Preregister the question of a study (a folder of runs) before its first result.
+
+This distinguishes confirmatory from exploratory findings.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from llama_c4.runtime.atomic_io import read_json, write_json
 QUESTION_FILE = "question.json"
 
 
-def write_question(study: Path, question: str) -> None:
+def write_question(study_dir: Path, question: str) -> None:
     """Write the question to the study's folder, creating the folder if needed.
 
     Raises:
@@ -20,28 +23,30 @@ def write_question(study: Path, question: str) -> None:
     """
     if not question.strip():
         raise ConfigError("--ask is empty. Pass a question, such as --ask 'Does beta2 0.999 beat 0.98?'")
-    if (existing := read_question(study)) is not None:
-        raise ConfigError(f"{study}: a question was already registered on {existing['time']}: {existing['question']}")
-    if study.is_dir() and (finished := [run for run in scan(study) if run.final_loss is not None]):
+    if (existing := read_question(study_dir)) is not None:
         raise ConfigError(
-            f"{study}: {finished[0].name} already has a final loss, so it is too late to preregister a question. "
-            f"Use a new folder for the study, such as run.output_dir={quote_path(study)}-2"
+            f"{study_dir}: a question was already registered on {existing['time']}: {existing['question']}"
         )
-    study.mkdir(parents=True, exist_ok=True)
-    write_json(study / QUESTION_FILE, {"question": question.strip(), "time": current_timestamp()})
+    if study_dir.is_dir() and (finished := [run for run in scan(study_dir) if run.final_loss is not None]):
+        raise ConfigError(
+            f"{study_dir}: {finished[0].name} already has a final loss, so it is too late to preregister a question. "
+            f"Use a new folder for the study, such as run.output_dir={quote_path(study_dir)}-2"
+        )
+    study_dir.mkdir(parents=True, exist_ok=True)
+    write_json(study_dir / QUESTION_FILE, {"question": question.strip(), "time": current_timestamp()})
 
 
-def read_question(study: Path) -> dict[str, str] | None:
+def read_question(study_dir: Path) -> dict[str, str] | None:
     """Read the `question` and its `time`; return None if no question was registered.
 
     Raises:
         CheckpointError: The file is corrupt.
     """
-    if not (study / QUESTION_FILE).is_file():
+    if not (study_dir / QUESTION_FILE).is_file():
         return None
-    record = read_json(study / QUESTION_FILE)
+    record = read_json(study_dir / QUESTION_FILE)
     if not isinstance(record, dict) or not {"question", "time"} <= set(record):
         raise CheckpointError(
-            f"{study / QUESTION_FILE}: expected the keys `question` and `time`. Restore or delete the file."
+            f"{study_dir / QUESTION_FILE}: expected the keys `question` and `time`. Restore or delete the file."
         )
     return record

@@ -1,4 +1,8 @@
-"""Rank recipes (configurations apart from their seeds) by mean loss, and test each against the best."""
+"""Rank configurations by their mean loss across seeds, and test each against the best.
+
+In names and output, `recipe` means a configuration apart from its seeds, and `noise` means seed variance. A study is a
+set of runs with comparable losses.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, f
 from llama_c4.studies.table_formats import format_p
 
 MAX_LISTED_RECIPES = 5
-"""Maximum number of recipes named in a sentence. The rest are summarized as a count."""
+"""Maximum number of configurations named in a sentence. The rest are summarized as a count."""
 CAPTION = (
     "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
     "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
@@ -44,17 +48,17 @@ CAPTION = (
 
 @dataclass(frozen=True)
 class RankingEntry:
-    """A ranked recipe. The field names are JSON keys; losses are in nats per token, and None means unknown.
+    """A ranked configuration. The field names are JSON keys; losses are in nats per token, and None means unknown.
 
     Attributes:
         seeds: Number of runs.
         loss: Mean loss.
-        reach: Half-width of the mean's 95% CI.
-        behind: Loss difference from the best recipe. If the test is paired, it uses only the shared seeds.
+        reach: Half-width of the mean's 95% confidence interval (CI).
+        behind: Loss difference from the best configuration. If the test is paired, it uses only the shared seeds.
         behind_low: Lower bound of the simultaneous 95% CI of that difference.
         behind_high: Upper bound of that CI.
-        may_be_best: Whether the recipe is not significantly worse than the best recipe.
-        test: Name of the test against the best recipe.
+        may_be_best: Whether the configuration is not significantly worse than the best configuration.
+        test: Name of the test against the best configuration.
         df: Degrees of freedom of the test; None if infinite.
         p: Adjusted p-value of the test.
     """
@@ -74,14 +78,14 @@ class RankingEntry:
 
 @dataclass(frozen=True)
 class Ranking:
-    """The recipes of a study that have no failed runs, lowest mean first.
+    """The configurations of a study that have only finite losses, lowest mean first.
 
     Attributes:
-        noise: The variance estimate, if available.
+        noise: The seed variance estimate, if available.
         noise_source: Name of the other study that supplied `noise`, if any.
-        is_pair: Whether there are exactly two recipes and their test uses only their runs, ignoring `noise`.
+        is_pair: Whether there are exactly two configurations and their test uses only their runs, ignoring `noise`.
         paired: True or False if paired or unpaired tests were requested.
-        contrasts: Recipe → its test against the best recipe.
+        contrasts: Configuration → its test against the best configuration.
     """
 
     entries: Sequence[RankingEntry]
@@ -94,7 +98,7 @@ class Ranking:
 
     @property
     def contenders(self) -> list[str]:
-        """Recipes that are not significantly worse than the best recipe."""
+        """Configurations that are not significantly worse than the best configuration."""
         return [entry.recipe for entry in self.entries[1:] if entry.may_be_best]
 
     def rows(self) -> list[dict[str, Any]]:
@@ -103,7 +107,7 @@ class Ranking:
 
     @property
     def selection_bias(self) -> float:
-        """The selection bias of the lowest mean if all recipes are equal."""
+        """The expected amount by which the lowest mean is too low, if all configurations are equally good."""
         return (
             compute_selection_bias(len(self.entries), self.entries[0].seeds, self.noise.independent_sd)
             if self.noise
@@ -112,12 +116,14 @@ class Ranking:
 
     @property
     def runner_up_difference(self) -> Difference | None:
-        """The second-best recipe's loss minus the best recipe's loss; None if there is no test."""
+        """The second-best configuration's loss minus the best configuration's loss; None if there is no test."""
         contrast = self.contrast(self.entries[0].recipe, self.entries[1].recipe) if len(self.entries) > 1 else None
         return contrast.difference if contrast else None
 
     def contrast(self, a: str, b: str) -> Contrast | None:
-        """Test the loss of recipe `b` minus the loss of recipe `a`, with the ranking's method and adjustment."""
+        """Test the loss of configuration `b` minus the loss of configuration `a`, with the ranking's method and
+        adjustment.
+        """
         diff = compare_means(
             self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired
         )
@@ -131,46 +137,48 @@ def rank_recipes(
     known_noise: Noise | None = None,
     paired: bool | None = None,
 ) -> Ranking:
-    """Rank recipes by mean loss.
+    """Rank configurations by mean loss.
 
     Args:
-        fallback_noise: Another study's variance estimate and name, used if no recipe has several seeds.
+        losses: Configuration → seed → final loss.
+        fallback_noise: Another study's variance estimate and name, used if no configuration has several seeds.
         known_noise: A variance estimate that replaces the study's.
-        paired: Force paired or unpaired tests.
+        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
 
     Raises:
         DataError: Paired tests were requested without shared seeds.
     """
-    complete, names = select_finished_recipes(losses), order_by_mean(losses)
+    finite_losses, names = select_finished_recipes(losses), order_by_mean(losses)
     if paired:
         for name in names[1:]:
-            check_pairs(complete, names[0], name)
-    noise, noise_source = known_noise or estimate_moderated_noise(complete), ""
+            check_pairs(finite_losses, names[0], name)
+    noise, noise_source = known_noise or estimate_moderated_noise(finite_losses), ""
     if noise is None and fallback_noise is not None:
         noise, noise_source = fallback_noise
-    means = {name: fmean(complete[name].values()) for name in names}
+    means = {name: fmean(finite_losses[name].values()) for name in names}
     entries = [
-        RankingEntry(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names
+        RankingEntry(name, len(finite_losses[name]), means[name], behind=means[name] - means[names[0]])
+        for name in names
     ]
     if noise is None:
-        return Ranking(entries, complete, None)
+        return Ranking(entries, finite_losses, None)
     is_pair = len(names) == 2 and not known_noise and not noise_source
-    contrasts = contrast_with_best(complete, None if is_pair else noise, paired=paired)
+    contrasts = contrast_with_best(finite_losses, None if is_pair else noise, paired=paired)
     for index, entry in enumerate(entries):
-        runs, contrast = drop_identical_runs(complete[entry.recipe], noise), contrasts.get(entry.recipe)
+        runs, contrast = drop_identical_runs(finite_losses[entry.recipe], noise), contrasts.get(entry.recipe)
         variance, df = noise.variance(runs.values())
-        tested = replace(entry, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
+        entry_with_ci = replace(entry, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
         if contrast is None:
-            entries[index] = tested if index else replace(tested, behind_low=0.0, behind_high=0.0)
+            entries[index] = entry_with_ci if index else replace(entry_with_ci, behind_low=0.0, behind_high=0.0)
             continue
         diff, (low, high) = contrast.difference, contrast.interval
         if len(runs) == 1 and entry.behind > NEAR_BEST_MARGIN and low > 0 and not known_noise:
-            # The prior variance does not apply to a recipe far from the best, so report no CI for its single run.
+            # The shared variance does not apply far from the best loss, so report no CI for this single run.
             entries[index] = replace(entry, may_be_best=False)
             del contrasts[entry.recipe]
             continue
         entries[index] = replace(
-            tested,
+            entry_with_ci,
             behind=diff.mean,
             behind_low=low,
             behind_high=high,
@@ -179,11 +187,11 @@ def rank_recipes(
             df=diff.freedom if math.isfinite(diff.freedom) else None,
             p=contrast.p,
         )
-    return Ranking(entries, complete, noise, noise_source, is_pair, paired, contrasts)
+    return Ranking(entries, finite_losses, noise, noise_source, is_pair, paired, contrasts)
 
 
 def check_pairs(losses: Losses, a: str, b: str) -> None:
-    """Raise a DataError unless two recipes share enough seeds for a paired test."""
+    """Raise a DataError unless two configurations share enough seeds for a paired test."""
     if (pairs := len(losses[a].keys() & losses[b].keys())) < 2:
         raise DataError(
             f"--paired: {a!r} and {b!r} have {format_count(pairs, 'pair')} of finished runs with the same seed "
@@ -218,7 +226,7 @@ def format_names(names: Sequence[str]) -> str:
 
 
 def summarize_ranking(ranking: Ranking) -> list[str]:
-    """Summarize a ranking in sentences; a single recipe gives none."""
+    """Summarize a ranking in sentences; a single configuration gives none."""
     if len(ranking.entries) < 2:
         return []
     (best, second), noise = ranking.entries[:2], ranking.noise
@@ -242,7 +250,7 @@ def summarize_ranking(ranking: Ranking) -> list[str]:
 
 
 def advise_on_contender(ranking: Ranking) -> str:
-    """Recommend how to decide between the best recipe and its closest contender."""
+    """Recommend how to decide between the best configuration and the next best that is not significantly worse."""
     best, contender = ranking.entries[0].recipe, ranking.contenders[0]
     contrast = ranking.contrasts.get(contender)
     if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, contender}:
@@ -255,7 +263,7 @@ def advise_on_contender(ranking: Ranking) -> str:
 
 
 def format_seed_variance(noise: Noise, source: str = "") -> str:
-    """State the sd across seeds and its origin."""
+    """State the standard deviation across seeds and its origin."""
     return f"The sd across seeds is {describe_noise(noise, source and f'of {source}')}."
 
 

@@ -41,7 +41,7 @@ def recipes(folder: str | Path) -> list[dict[str, Any]]:
 
 
 def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
-    """Map each run folder to its recipe's statistics, for W&B. Return no records if there is only one run."""
+    """Map each run folder to its recipe's statistics, as a W&B record; empty if there is only one run."""
     rows = [row for row in build_recipe_rows(runs) if row["loss"] is not None] if len(runs) > 1 else []
     fields = ("loss", "reach", "behind", "may_be_best", "seeds")
     return {
@@ -52,22 +52,30 @@ def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
 def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
     """Build the rows that `recipes` returns from run summaries."""
     corpora = group_by_corpus(runs)
-    keys = [key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED_KEY, DATA_SEED)]
-    return [row for corpus, corpus_runs in corpora.items() for row in _build_corpus_rows(corpus_runs, corpus, keys)]
+    differing_keys = [
+        key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED_KEY, DATA_SEED)
+    ]
+    return [
+        row
+        for corpus, corpus_runs in corpora.items()
+        for row in _build_corpus_rows(corpus_runs, corpus, differing_keys)
+    ]
 
 
-def _build_corpus_rows(runs: Sequence[RunSummary], corpus: str, keys: Sequence[str]) -> list[dict[str, Any]]:
+def _build_corpus_rows(runs: Sequence[RunSummary], corpus: str, differing_keys: Sequence[str]) -> list[dict[str, Any]]:
     grouped = group_by_recipe(runs)
     entries = {
         entry.recipe: entry for entry in rank_recipes({recipe.label: recipe.losses for recipe in grouped}).entries
     }
-    rows = [_build_row(recipe, entries.get(recipe.label), corpus, keys) for recipe in grouped]
+    rows = [_build_row(recipe, entries.get(recipe.label), corpus, differing_keys) for recipe in grouped]
     return sorted(rows, key=lambda row: math.inf if row["loss"] is None else row["loss"])
 
 
-def _build_row(recipe: RecipeRuns, entry: RankingEntry | None, corpus: str, keys: Sequence[str]) -> dict[str, Any]:
+def _build_row(
+    recipe: RecipeRuns, entry: RankingEntry | None, corpus: str, differing_keys: Sequence[str]
+) -> dict[str, Any]:
     losses = recipe.losses
-    ranked = (
+    ranking_fields = (
         dict.fromkeys(field.name for field in dataclasses.fields(RankingEntry))
         if entry is None
         else dataclasses.asdict(entry)
@@ -75,9 +83,9 @@ def _build_row(recipe: RecipeRuns, entry: RankingEntry | None, corpus: str, keys
     return {
         "recipe": recipe.label,
         "corpus": corpus,
-        **{key: value for key, value in ranked.items() if key not in ("recipe", "seeds")},
+        **{key: value for key, value in ranking_fields.items() if key not in ("recipe", "seeds")},
         "seeds": sum(map(math.isfinite, losses.values())),
         "diverged": sum(run.is_diverged for run in recipe.runs),
-        "runs": [str(run.place) for run in recipe.runs],
-        **{key: recipe.runs[0].settings.get(key) for key in keys},
+        "runs": [str(run.place) for run in recipe.runs],  # place: the run's folder, as shown to users
+        **{key: recipe.runs[0].settings.get(key) for key in differing_keys},
     }

@@ -1,4 +1,8 @@
-"""The output of `llama-c4 runs`: a table on a terminal, and tab-separated values (TSV) otherwise."""
+"""The output of `llama-c4 runs`: a table on a terminal, and tab-separated values (TSV) otherwise.
+
+In the columns, `targets` counts training tokens, `subset loss` is the latest loss on a fixed subset of the validation
+split, and `recipe` names a configuration apart from its seeds.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class Column:
 
 
 def _format_setting(value: object) -> str:
-    """Format a setting, abbreviating a per-worker list to its first and last entries."""
+    """Format a setting, abbreviating a list (one value per model replica) to its first and last entries."""
     if isinstance(value, list) and len(value) > 2:
         return f"[{formatting.format_setting(value[0])}, …, {formatting.format_setting(value[-1])}]"
     return formatting.format_setting(value)
@@ -85,13 +89,14 @@ COLUMNS = (
         lambda r: round(time.time() - r.seen_at),
         drop_priority=2,
     ),
+    # The result of `llama-c4 evaluate`, for runs without a final loss.
     Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
     Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
 )
 HEADINGS = {*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"}
-"""All possible headings. The loss table reader uses them to recognize the output of `llama-c4 runs`."""
+"""All possible headings. `loss_table/columns.py` uses them to recognize the output of `llama-c4 runs`."""
 GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
-"""Matches the seeds and the recipe hash at the end of a generated run name."""
+"""Matches the seeds and the config hash at the end of a generated run name."""
 
 
 def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
@@ -124,6 +129,7 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
 def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
     """Map each run to its name or, if several runs have that name, to its path below the runs' common parent."""
     counts = Counter(run.name for run in runs)
+    # `place` is the folder to show to users. It differs from `path` only for exported or third-party runs.
     root = os.path.commonpath([run.place.absolute().parent for run in runs]) if runs else ""
     return {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.place, root) for run in runs}
 
@@ -147,7 +153,7 @@ def print_runs(folder: Path) -> None:
 
 def sort_by_rank(runs: Sequence[RunSummary]) -> list[RunSummary]:
     """Sort runs best first, breaking ties by path."""
-    return sorted(runs, key=lambda run: (run.rank, str(run.path)))
+    return sorted(runs, key=lambda run: (run.rank, str(run.path)))  # `rank` is a sort key based on the loss
 
 
 def format_table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
@@ -235,12 +241,14 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
         others = format_count(num_contenders, "other recipe")
         footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
     return footnotes + [
-        f"corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.faults
+        f"corrupt: {formatting.escape_control_characters(error)}"
+        for run in runs
+        for error in run.faults  # errors from reading the run's files
     ]
 
 
 def _count_contenders(runs: Sequence[RunSummary]) -> int:
-    """Count the recipes that are not significantly worse than the best; 0 if the seed variance is unknown."""
+    """Count the configurations that are not significantly worse than the best; 0 if the seed variance is unknown."""
     corpora = list(group_by_corpus(runs).values())
     recipes = group_by_recipe(corpora[0]) if len(corpora) == 1 else []
     if len(recipes) < 2 or all(len(recipe.losses) < 2 for recipe in recipes):

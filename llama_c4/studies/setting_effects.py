@@ -1,8 +1,8 @@
-"""Estimate the effect of each setting that a study varied. `report.study_summary` formats the results.
+"""Estimate the effect of each setting that varies in a set of runs. `report.study_summary` formats the results.
 
-A recipe is a configuration apart from its seeds, and the best recipe has the lowest mean loss. Each value of a setting
-is represented by the best recipe with that value, so an effect is the loss increase that remains after tuning all other
-settings for that value.
+Each value of a setting is represented by the configuration with the lowest mean loss among those with that value, so an
+effect is the loss increase that remains after tuning all other settings. In names, `recipe` means a configuration apart
+from its seeds, and `noise` means seed variance.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ class SettingEffect:
     Attributes:
         setting: Dotted key.
         value: The non-best value.
-        best: The setting's value in the best recipe.
-        costs: Loss increase over the best recipe, in nats per token.
-        interval: 95% CI, simultaneous for all effects; None if the seed variance is unknown.
+        best: The setting's value in the best configuration.
+        costs: Loss increase over the best configuration, in nats per token.
+        interval: 95% confidence interval (CI), simultaneous for all effects; None if the seed variance is unknown.
         seeds: Number of runs of `recipe`.
         is_far: Whether `recipe` is a single run that is clearly worse, but too far from the best to estimate a CI.
-        recipe: The best recipe with this value.
-        p: Adjusted p-value of its test.
+        recipe: The best configuration with this value.
+        p: Adjusted p-value of the test of `recipe` against the best configuration.
     """
 
     setting: str
@@ -79,10 +79,11 @@ class Study:
     Attributes:
         name: Label that distinguishes the study from the others in `llama-c4 card`; may be empty.
         runs: All runs, including unfinished runs.
-        fallback_noise: Another study's variance estimate and name, used if this study has no recipe with several seeds.
+        fallback_noise: Another study's variance estimate and name, used if this study has no configuration with several
+            seeds.
         table: The source of the losses if there are no run folders.
-        sd: Known sd across seeds, which replaces the estimate.
-        paired: Force paired or unpaired tests.
+        sd: Known standard deviation across seeds, which replaces the estimate.
+        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
     """
 
     name: str
@@ -94,7 +95,7 @@ class Study:
 
     @cached_property
     def recipes(self) -> dict[str, RecipeRuns]:
-        """Recipe label → its runs."""
+        """Configuration label → its runs."""
         return {recipe.label: recipe for recipe in group_by_recipe(self.runs)}
 
     @cached_property
@@ -108,7 +109,7 @@ class Study:
 
     @property
     def is_mean(self) -> bool:
-        """Whether only each recipe's mean is known."""
+        """Whether only each configuration's mean is known."""
         return self.table is not None and self.table.is_mean
 
     @cached_property
@@ -118,19 +119,19 @@ class Study:
 
     @cached_property
     def _settings(self) -> Mapping[str, Mapping[str, Any]]:
-        """Recipe → its settings."""
+        """Configuration → its settings."""
         if self.table:
             return _parse_names(list(self.losses))
         return {label: collapse_model_shape(recipe.runs[0].settings) for label, recipe in self.recipes.items()}
 
     @cached_property
     def varied_keys(self) -> list[str]:
-        """Recipe settings that differ between the ranked recipes."""
+        """Result-affecting settings that differ between the ranked configurations."""
         return _find_varied_keys([self._settings[entry.recipe] for entry in self.ranking.entries])
 
     @property
     def fixed_settings(self) -> dict[str, str]:
-        """Recipe settings that all runs share, with formatted values."""
+        """Result-affecting settings that all runs share, with formatted values."""
         settings = list(self._settings.values())
         varied_keys = set(find_differing_keys(settings))
         return {
@@ -151,7 +152,7 @@ class Study:
         best, *others = best_by_value
         return [
             _build_effect(key, value, best, best_by_value[value])
-            for value in sorted(others, key=lambda value: best_by_value[value].behind)
+            for value in sorted(others, key=lambda value: best_by_value[value].behind)  # loss gap to the best
         ]
 
     @property
@@ -171,7 +172,7 @@ class Study:
 
     @property
     def diverging_values(self) -> list[str]:
-        """Values that occur in diverged recipes but in no finished recipe, such as `optim.lr=0.016`."""
+        """Values that occur in diverged configurations but in no finished configuration, such as `optim.lr=0.016`."""
         finished_settings = [self._settings[entry.recipe] for entry in self.ranking.entries]
         diverged = [label for label, runs in self.losses.items() if not all(map(math.isfinite, runs.values()))]
         diverged_settings = [self._settings[label] for label in diverged]
@@ -194,7 +195,8 @@ class Study:
 
 
 def _parse_names(names: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """Parse settings from recipe names such as `muon lr=0.02`. Text that is not KEY=VALUE becomes the setting `recipe`.
+    """Parse settings from configuration names such as `muon lr=0.02`. Text that is not KEY=VALUE becomes the setting
+    `recipe`.
 
     If the names do not all have the same keys, or if two names parse to the same settings, each whole name is used as
     the setting `recipe`.
@@ -219,7 +221,7 @@ def _parse_value(text: str) -> int | float | str:
 
 
 def _find_varied_keys(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """List the settings in which recipes differ. Of settings that always change together, list only the first."""
+    """List the settings in which configurations differ. If several always change together, list only the first."""
     key_by_pattern: dict[tuple[int, ...], str] = {}
     for key in sorted(filter(is_recipe_key, find_differing_keys(recipes)), key=label_sort_key):
         value_indices: dict[str, int] = {}
@@ -255,6 +257,7 @@ def group_into_studies(
     """Group runs into studies, in order of first appearance.
 
     Args:
+        runs: The runs to group.
         group: Returns the name of a run's study.
         share_noise: Whether a study without a variance estimate borrows one from another study. It takes the
             estimate with the most degrees of freedom.

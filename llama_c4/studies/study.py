@@ -1,6 +1,7 @@
-"""Collect the final losses of run folders by recipe and seed, and determine which runs can be paired.
+"""Collect the final losses of run folders by configuration and seed, and determine which runs can be paired.
 
-A recipe is a configuration apart from its seeds.
+In names, `recipe` means a configuration apart from its seeds, and `noise` means seed variance. `run.draw` is a run's
+seed, or (seed, data seed) if the two differ.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ _DATA_ORDER_KEYS = (
     "data.shuffle_blocks",
     "model.context_length",
 )
-"""Settings that determine a run's data order, in addition to its seed, token cache and budget."""
+"""Settings that determine a run's data order, in addition to its seed, tokenized dataset and token budget."""
 
 
 class PairingKey(NamedTuple):
-    """The random state of a run. Runs of different recipes are paired if their keys are equal.
+    """The random state of a run. Runs of different configurations are paired if their keys are equal.
 
     Attributes:
         seed: The formatted seed: `42`, or `42/7` if initialization and data order have separate seeds.
@@ -50,16 +51,16 @@ class LossTable:
     """Final losses to compare.
 
     Attributes:
-        losses: Recipe → pairing key → loss; NaN if the run diverged.
+        losses: Configuration → pairing key → loss; NaN if the run diverged.
         source: Where the losses come from: the validation split or subset, or the table's file name.
         pairing: Description of what paired runs have in common; empty if unknown.
-        evaluation_noise: Sampling error from the validation text; known only for a comparison of two recipes.
+        evaluation_noise: Sampling error from the validation text; known only for a comparison of two configurations.
         unpaired_reason: Why some runs with the same seed cannot be paired; empty if all can.
-        noise: A variance estimate that does not come from `losses`.
+        noise: A seed variance estimate that does not come from `losses`.
         noise_source: Description of the origin of `noise`, if it comes from other runs.
-        is_mean: Whether each loss is a copy of its recipe's mean, so that `losses` gives no variance.
+        is_mean: Whether each loss is a copy of its configuration's mean, so that `losses` gives no variance.
         warnings: Messages for the user, one sentence each.
-        reported_sds: Recipe → sd across seeds, for a table of means.
+        reported_sds: Configuration → standard deviation (sd) across seeds, if `is_mean`.
     """
 
     losses: Mapping[str, Mapping[PairingKey, float]]
@@ -76,8 +77,8 @@ class LossTable:
     def prepare_samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
         """Return the losses to test and a variance estimate. The estimate is None if it should come from the losses.
 
-        Unpaired t-tests depend only on each recipe's mean, sd and number of runs. If a table of means gives all three,
-        each recipe gets synthetic, evenly spaced losses with those statistics.
+        Unpaired t-tests depend only on each configuration's mean, sd and number of runs. If a table of means gives all
+        three, each configuration gets synthetic, evenly spaced losses with those statistics.
 
         Args:
             sd: Known sd across seeds, which takes precedence over any estimate.
@@ -105,9 +106,9 @@ class LossTable:
 def read_final_losses(paths: Sequence[Path]) -> LossTable:
     """Read the final losses of the finished runs in the given folders.
 
-    Runs that differ only in their seeds form a recipe. If there is only one recipe and a seed occurs in several
-    folders, the folders are compared with each other. If no recipe has two seeds, the variance is estimated from the
-    other runs in the same parent folders.
+    Runs that differ only in their seeds form a configuration. If there is only one configuration and a seed occurs in
+    several folders, the folders are compared with each other. If no configuration has two seeds, the variance is
+    estimated from the other runs in the same parent folders.
 
     Raises:
         CheckpointError: There is nothing to compare, or the losses are not comparable.
@@ -164,7 +165,7 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
     """Raise CheckpointError unless all runs were evaluated on the same validation split."""
     run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
     if len(run_by_split) == 1:
-        run_by_split = {f"{number:,} targets": run for run in runs if (number := run.result.get("num_targets"))}
+        run_by_split = {f"{num_tokens:,} targets": run for run in runs if (num_tokens := run.result.get("num_targets"))}
     if len(run_by_split) > 1:
         examples = "; ".join(f"{run.name}: {split}" for split, run in list(run_by_split.items())[:2])
         raise CheckpointError(
@@ -215,7 +216,7 @@ def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns) -> EvaluationNoise | No
 
 
 def _read_digests(run: RunSummary) -> Record:
-    """Return the digests of the initial weights and the training data (`blocks`); empty for runs of older versions."""
+    """Return the digests of the initial weights and the training data (`blocks`); empty if the run has none."""
     digests = {
         key: value for line in run.lineage for key, value in line.items() if key in ("initial_weights", "blocks")
     }
@@ -223,6 +224,7 @@ def _read_digests(run: RunSummary) -> Record:
 
 
 def _fingerprint_settings(run: RunSummary) -> Record:
+    """Describe the data order and the model shape by their settings, as a substitute for `_read_digests`."""
     shape = {key: value for key, value in run.settings.items() if key.startswith("model.")}
     return {"blocks": repr(_get_data_order_settings(run)), "initial_weights": repr(shape)}
 
@@ -262,7 +264,7 @@ def _have_common_seed(groups: Sequence[Sequence[RunSummary]]) -> bool:
 
 # --- loss scope -------------------------------------------------------------------------------------------------------
 
-Scope = Literal["full", "subset"]
+Scope = Literal["full", "subset"]  # the full validation split, or a fixed subset of it
 
 
 def _get_final_loss(run: RunSummary, scope: Scope) -> float | None:

@@ -54,7 +54,7 @@ Cell = str | Number
 
 @dataclass(frozen=True)
 class Table:
-    """A table of unescaped cells, with notes such as a methods sentence and warnings."""
+    """A table of unescaped cells, with notes such as warnings and a description of the statistical methods."""
 
     header: Sequence[str]
     rows: Sequence[Sequence[Cell]]

@@ -13,7 +13,7 @@ from llama_c4.report.plotting.palette import NUM_HUES, LineStyle, get_line_style
 from llama_c4.report.plotting.spec import Layer, Series
 
 BAND_ALPHA = 0.2
-_NONFINITE_HEIGHT, _ZERO_HEIGHT, _MARK_STEP = 0.96, 0.03, 0.05
+_NONFINITE_HEIGHT, _ZERO_HEIGHT, _MARK_STEP = 0.96, 0.03, 0.05  # fractions of the axes' height
 
 
 class CurvePainter:
@@ -29,6 +29,9 @@ class CurvePainter:
         """Wrap the axes of a figure.
 
         Args:
+            axes: The axes to draw on.
+            colours: Colour name → value.
+            log: Whether the y axis is logarithmic.
             scale: Scale factor of line widths and marker sizes.
             max_points: Approximate maximum number of points per curve.
         """
@@ -114,13 +117,13 @@ class CurvePainter:
         points.set(alpha=layer.alpha)
 
     def _mark_undrawable(self, curve: Curve, *, shaded: bool) -> None:
-        step = _MARK_STEP * (self.style_index % NUM_HUES)
+        offset = _MARK_STEP * (self.style_index % NUM_HUES)
         for first, last in curve.find_nonfinite_ranges():
             if shaded:
                 self.axes.axvspan(first, last, color=self.colour, alpha=0.15, linewidth=0)
-            self._draw_marks([first, last], _NONFINITE_HEIGHT - step, "x")
+            self._draw_marks([first, last], _NONFINITE_HEIGHT - offset, "x")
         for first, last in curve.find_nonpositive_ranges() if self.log else ():
-            self._draw_marks([first, last], _ZERO_HEIGHT + step, "v")
+            self._draw_marks([first, last], _ZERO_HEIGHT + offset, "v")
 
     def _draw_marks(self, x: list[float], height: float, marker: str) -> None:
         transform = self.axes.get_xaxis_transform()

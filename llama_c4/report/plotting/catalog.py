@@ -1,4 +1,7 @@
-"""Definitions of the standard figures of a report. `render.py` draws them."""
+"""Definitions of the standard figures of a report. `render.py` draws them.
+
+In labels, a target is a predicted token, and packed workers are the model replicas of simulated decentralized training.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from llama_c4.report.plotting.spec import Layer, Plot
 from llama_c4.results.run_summary import RunSummary
 
 MAX_WORKERS = 16
-"""Maximum number of packed workers (simulated decentralized training) to plot; more curves would be unreadable."""
+"""Maximum number of workers to plot; more curves would be unreadable."""
 
 
 def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
-    """Build a thin loss curve for each packed worker, all in the colour of their run."""
+    """Build a thin loss curve for each worker, all in the colour of their run."""
     layers = []
     for kind in ("train", "validation", "final_validation"):
         names = {key for record in run.of_kind(kind) for key in record if _WORKER_LOSS.fullmatch(key)}
@@ -39,7 +42,7 @@ MARKER_LABELS = {
     "training_sample": "training sample",
     "final_validation": "full validation split",
 }
-"""Record kind → legend label of its markers."""
+"""`kind` of a metrics record → legend label of its markers."""
 _WORKER_MARKER_SIZES = {"train": 0.0, "validation": 4.0, "final_validation": 7.0}
 _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 

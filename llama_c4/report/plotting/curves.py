@@ -17,15 +17,15 @@ Points = NDArray[np.float64]
 
 MAX_POINTS = 1000
 MIN_CI_DF = 4
-"""With fewer degrees of freedom, figures show the range across seeds, since a CI would be many times wider."""
+"""With fewer degrees of freedom, figures show the range across seeds, since a confidence interval is far wider."""
 
 
 @dataclass(frozen=True)
 class Curve:
-    """A metric as a function of the number of targets (predicted tokens) consumed.
+    """A metric as a function of the number of tokens consumed.
 
     Attributes:
-        x: Targets consumed, ascending, [n].
+        x: Tokens consumed, ascending, [n].
         y: Values, [n]; may contain NaN and infinity.
     """
 
@@ -69,10 +69,10 @@ class Band:
     """A pointwise band around the mean of several curves.
 
     Attributes:
-        x: Targets consumed, ascending, [n].
+        x: Tokens consumed, ascending, [n].
         low: Lower edge, [n].
         high: Upper edge, [n].
-        is_interval: Whether the band is a 95% CI of the mean rather than the range of the curves.
+        is_interval: Whether the band is a 95% confidence interval (CI) of the mean rather than the range of the curves.
     """
 
     x: Points
@@ -98,29 +98,31 @@ def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
     """
     replicated = [_align_curves(group) for group in groups if len(group) > 1]
     x = np.unique(np.concatenate([x for x, _ in replicated])) if replicated else np.empty(0)
-    lowest, squares, pooled_df = np.full(len(x), np.inf), np.zeros(len(x)), np.zeros(len(x))
+    lowest_mean, pooled_squares, pooled_df = np.full(len(x), np.inf), np.zeros(len(x)), np.zeros(len(x))
     for group_x, y in replicated:
         indices = np.searchsorted(x, group_x)
-        lowest[indices] = np.minimum(lowest[indices], y.mean(axis=0))
+        lowest_mean[indices] = np.minimum(lowest_mean[indices], y.mean(axis=0))
     for group_x, y in replicated:
         indices = np.searchsorted(x, group_x)
-        is_near = y.mean(axis=0) <= lowest[indices] + NEAR_BEST_MARGIN
-        squares[indices] += is_near * y.var(axis=0) * len(y)
+        is_near = y.mean(axis=0) <= lowest_mean[indices] + NEAR_BEST_MARGIN
+        pooled_squares[indices] += is_near * y.var(axis=0) * len(y)
         pooled_df[indices] += is_near * (len(y) - 1)
     if not (pooled_df >= MIN_CI_DF).any():
         return [None] * len(groups)
     return [
-        _compute_ci_band(*_align_curves(group), x, lowest, squares, pooled_df) if len(group) > 1 else None
+        _compute_ci_band(*_align_curves(group), x, lowest_mean, pooled_squares, pooled_df) if len(group) > 1 else None
         for group in groups
     ]
 
 
-def _compute_ci_band(group_x: Points, y: Points, x: Points, lowest: Points, squares: Points, pooled_df: Points) -> Band:
+def _compute_ci_band(
+    group_x: Points, y: Points, x: Points, lowest_mean: Points, pooled_squares: Points, pooled_df: Points
+) -> Band:
     indices, mean = np.searchsorted(x, group_x), y.mean(axis=0)
-    is_near = mean <= lowest[indices] + NEAR_BEST_MARGIN
+    is_near = mean <= lowest_mean[indices] + NEAR_BEST_MARGIN
     df = np.where(is_near, pooled_df[indices], len(y) - 1)
-    variance = np.where(is_near, squares[indices], y.var(axis=0) * len(y)) / df
-    # As in `seed_variance.moderate`: pooling must not hide an unstable recipe.
+    variance = np.where(is_near, pooled_squares[indices], y.var(axis=0) * len(y)) / df
+    # As in `seed_variance.moderate`: pooling must not hide an unstable configuration.
     variance, df = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(df, PRIOR_DF + len(y) - 1)
     half_width = np.sqrt(variance / len(y))
     for value in np.unique(df):
@@ -144,12 +146,12 @@ def average_curves(curves: Sequence[Curve]) -> tuple[Curve, Band | None]:
 
 
 def extract_curve(run: RunSummary, kind: str, field: str) -> Curve:
-    """Extract one field from all records of a kind that have it."""
+    """Extract one field against the token count from the metrics records of one kind, such as `train`."""
     records = [r for r in run.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
     x = np.array([record["targets"] for record in records], dtype=np.float64)
     return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
 
 
 def trim_start(curve: Curve, start: float) -> Curve:
-    """Drop the points before `start` targets."""
+    """Drop the points before `start` tokens."""
     return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])

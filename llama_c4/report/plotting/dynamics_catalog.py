@@ -1,4 +1,8 @@
-"""Definitions of the training dynamics figures, which appear only for runs that have the measurements."""
+"""Definitions of the training dynamics figures, which appear only for runs that have the measurements.
+
+"As published" marks quantities read from the logs of nanogpt-fullbatch. ANVIL is a variant of the NorMuon optimizer,
+from modded-nanogpt. A target is a predicted token.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from llama_c4.report.plotting.spec import Layer, Plot
 from llama_c4.results.dynamics_records import subsample_rows
 from llama_c4.results.run_summary import RunSummary
 
-DYNAMICS = "dynamics"
+DYNAMICS = "dynamics"  # the `kind` of the records that hold these measurements
 MIN_DENSITY = 1e-6
 """Lower limit of the density axis, far below the density of a single eigenvalue."""
 
@@ -30,10 +34,10 @@ def _build_line_probe_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
     """Build curves of the loss change along the update direction, for a few updates."""
     curves = []
     for row in subsample_rows([row for row in run.of_kind(DYNAMICS) if "line/changes" in row]):
-        points, changes = np.append(row["line/points"], 0.0), np.append(row["line/changes"], 0.0)
-        order = points.argsort()  # points can be negative
+        step_fractions, loss_changes = np.append(row["line/points"], 0.0), np.append(row["line/changes"], 0.0)
+        order = step_fractions.argsort()  # the fractions can be negative
         layer = Layer(DYNAMICS, "line/changes", width=1.8, label=f"update {row['update']}")
-        curves.append((layer, Curve(points[order], changes[order])))
+        curves.append((layer, Curve(step_fractions[order], loss_changes[order])))
     return curves
 
 

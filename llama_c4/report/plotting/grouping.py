@@ -15,7 +15,7 @@ from llama_c4.results.labels import build_run_labels, disambiguate, shorten_name
 from llama_c4.results.run_summary import SEED_KEY, RunSummary
 
 MAX_LINES = 12
-"""Number of lines to plot if there are more recipes (configurations apart from their seeds) than line styles."""
+"""Number of lines to plot if there are more configurations than line styles."""
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class Line:
     """Runs that a figure shows as one line.
 
     Attributes:
-        runs: One run, or runs of one recipe with distinct seeds and equal progress.
+        runs: One run, or runs of one configuration with distinct seeds and equal progress.
         label: Text that distinguishes the line from the others; empty if it is the only line.
     """
 
@@ -38,15 +38,20 @@ def build_lines(runs: Sequence[RunSummary]) -> list[Line]:
 
 
 def group_sort_key(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
-    """Combine `RunSummary.rank` over a group, so that groups sort by mean loss."""
-    ranks = [run.rank for run in group]
-    return any(rank[0] for rank in ranks), max(rank[1] for rank in ranks), fmean(rank[2] for rank in ranks)
+    """Combine the runs' sort keys (is diverged, kind of loss available, loss), so that groups sort by mean loss."""
+    sort_keys = [run.rank for run in group]
+    return (
+        any(sort_key[0] for sort_key in sort_keys),
+        max(sort_key[1] for sort_key in sort_keys),
+        fmean(sort_key[2] for sort_key in sort_keys),
+    )
 
 
 def group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
     """Group the runs that share a line. Each diverged run gets a separate line."""
     groups: dict[tuple[object, ...], list[RunSummary]] = {}
     for run in runs:
+        # `recipe` identifies the configuration, `targets` counts tokens trained on, and `draw` holds the seeds.
         key: tuple[object, ...] = (run.recipe, run.path if run.is_diverged else run.targets)
         while any(other.draw == run.draw for other in groups.get(key, ())):
             key = (*key, "again")  # runs with the same seed are not independent replicates
@@ -71,7 +76,7 @@ def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
 
 
 def select_plotted_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
-    """Select all runs or, if there are more lines than styles, the runs of each corpus's best recipes."""
+    """Select all runs or, if there are more lines than styles, the runs of each corpus's best configurations."""
     if len(group_by_line(runs)) <= NUM_STYLES:
         return list(runs)
     corpora = group_by_corpus(runs).values()

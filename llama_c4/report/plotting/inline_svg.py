@@ -8,16 +8,16 @@ from collections.abc import Mapping
 from llama_c4.report.markup import Markup, element
 
 
-def inline_svg(file: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
+def inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
     """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
 
     Args:
-        file: Contents of the file. It is not escaped, so it must not contain untrusted text.
+        svg_text: Contents of the file. They are not escaped, so they must not contain untrusted text.
         colours: CSS variable name → its placeholder colour in the file.
         prefix: Prepended to every id, since ids must be unique within the page.
         titles: Group id → tooltip text, which is escaped.
     """
-    drawing = file[file.index("<svg") :]
+    drawing = svg_text[svg_text.index("<svg") :]
     drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)
     drawing = re.sub(r"font-family: [^;\"]*;?\s*", "", drawing)
     drawing = re.sub(r'(\bid="|xlink:href="#|url\(#)', rf"\g<1>{prefix}", drawing)

@@ -32,9 +32,13 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     """Add the legend at the bottom, enlarge the figure to fit it, and return the added height in points.
 
     Args:
+        figure: The figure to modify.
+        plot: The figure's specification.
+        lines: The plotted groups of runs.
+        layout: Figure and font size.
         texts: The labels from `list_legend_labels`, escaped for the figure's fonts.
     """
-    max_chars = int(1.65 * layout.width / layout.font)  # for one column; half as many for two
+    max_chars = int(1.65 * layout.width / layout.font)  # per label in a one-column legend
     scale = layout.scale
     styles = [get_line_style(index) for index, _ in plot.list_legend_entries(lines) or [(0, "")]]
     handles: list[Any] = [
@@ -60,10 +64,10 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     if band_description := plot.describe_bands(lines):
         handles.append(Patch(color=LIGHT_COLORS["muted"], alpha=BAND_ALPHA, linewidth=0))
         labels.append(band_description)
-    columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
-    legend = figure.legend(handles, labels, loc="lower center", ncols=columns, fontsize="small", frameon=False)
+    num_columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
+    legend = figure.legend(handles, labels, loc="lower center", ncols=num_columns, fontsize="small", frameon=False)
     for text in legend.get_texts():
         text.set_parse_math(False)  # a name may contain dollar signs
-    height = 1.28 * layout.font * math.ceil(len(labels) / columns) + layout.font
+    height = 1.28 * layout.font * math.ceil(len(labels) / num_columns) + layout.font
     figure.set_figheight(figure.get_figheight() + height / POINTS_PER_INCH)
     return height

@@ -31,7 +31,7 @@ from llama_c4.results.run_summary import RunSummary
 MIN_POINTS, POINTS_PER_FIGURE = 150, 6000
 """Curves share about `POINTS_PER_FIGURE` points, but each may keep at least `MIN_POINTS`."""
 MAX_LINEAR_BUDGET_RATIO = 30
-"""Above this ratio of training budgets, a linear x axis would squeeze the short runs into its left edge."""
+"""Above this ratio of the runs' token budgets, a linear x axis would squeeze the short runs into its left edge."""
 PNG_DPI = 2 * POINTS_PER_INCH
 FORMATS = ("png", "svg", "pdf")
 _NO_METADATA = {
@@ -45,18 +45,19 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
     """Render a standalone figure of one or more runs, with a legend. The output is deterministic.
 
     Args:
+        plot: The figure's specification.
         runs: The runs to plot. Their order determines the colours.
         file_format: `png` is 1200 pixels wide with a title, for slides. `svg` and `pdf` are one paper column wide, with
             selectable text and embedded fonts.
     """
     lines, layout = build_lines(runs), WIDE_LAYOUT if file_format == "png" else PAPER_LAYOUT
     texts = [formatting.escape_control_characters(text) for text in list_legend_labels(plot, lines)]
-    families, missing = select_font_families(texts)
+    families, missing_glyphs = select_font_families(texts)
     if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
-        texts = [escape_missing_glyphs(text, missing) for text in texts]
-    settings = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
+        texts = [escape_missing_glyphs(text, missing_glyphs) for text in texts]
+    rc_params = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
     image = io.BytesIO()
-    with style.context(["default", build_rc_params(layout, LIGHT_COLORS) | settings]), warnings.catch_warnings():
+    with style.context(["default", build_rc_params(layout, LIGHT_COLORS) | rc_params]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # for SVG, matplotlib only measures the text
         figure = _draw(plot, lines, layout, LIGHT_COLORS)
         if file_format == "png":
@@ -99,6 +100,7 @@ def render_custom_svg(
     Args:
         name: A name that is unique within the page, made of letters, digits and hyphens.
         draw: Called with the axes and the palette (colour name → value).
+        layout: Figure and font size.
         titles: Artist `gid` → tooltip text.
     """
 
@@ -117,9 +119,9 @@ def _render_inline_svg(
     draw: Callable[[Mapping[str, str]], Figure], layout: Layout, *, name: str, titles: Mapping[str, str] | None = None
 ) -> Markup:
     placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT_COLORS)}
-    settings = build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
+    rc_params = build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
     text = io.StringIO()
-    with style.context(["default", settings]):
+    with style.context(["default", rc_params]):
         figure = draw(placeholders)
         _set_margins(figure, layout, above=0.5 * layout.font, below=0)
         no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
@@ -172,8 +174,8 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     for lower_bound in plot.find_lower_bounds(lines):
         painter.draw_lower_bound(*lower_bound)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
-    budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
-    has_wide_range = bool(budgets) and max(budgets) > MAX_LINEAR_BUDGET_RATIO * min(budgets)
+    token_budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
+    has_wide_range = bool(token_budgets) and max(token_budgets) > MAX_LINEAR_BUDGET_RATIO * min(token_budgets)
     if (
         plot.x_label == TARGETS_AXIS_LABEL
         and has_wide_range

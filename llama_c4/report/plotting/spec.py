@@ -38,9 +38,10 @@ PAPER_LAYOUT = Layout("paper", 252, 158, 8, 0.6)
 
 @dataclass(frozen=True)
 class Layer:
-    """One field of one record kind, drawn as a line or as markers.
+    """One logged metric, drawn as a line or as markers.
 
     Attributes:
+        kind: The kind of metrics record, such as `train` or `validation`.
         field: The record field on the y axis.
         marker_size: Marker size in points; 0 draws a line.
         label: Legend label, if the figure shows several quantities. In a single-run report, each labelled layer gets a
@@ -64,7 +65,7 @@ class Series:
     Attributes:
         style_index: Index of the colour, marker and dashes.
         curve: The values of one run, or the mean across seeds.
-        band: The mean's 95% CI or, if that is unknown, the range across seeds; None for a single run.
+        band: The mean's 95% confidence interval or, if that is unknown, the range across seeds; None for a single run.
     """
 
     style_index: int
@@ -92,8 +93,8 @@ class Plot:
             is drawn only if all runs use the same corpus and the bound is close to the curves.
         build_layers: Returns additional layers that depend on the run.
         is_optional: Whether to omit the figure if no run has data for it.
-        build_curves: Returns curves whose x axis is not targets, oldest first. A figure of several runs shows only the
-            latest curve of each run.
+        build_curves: Returns curves whose x axis is not the token count, oldest first. A figure of several runs shows
+            only the latest curve of each run.
     """
 
     name: str
@@ -118,14 +119,14 @@ class Plot:
         start = self.start_fraction * (run.total_targets or 0)
         layers = (*self.layers, *self.build_layers(run))
         curves = ((layer, trim_start(extract_curve(run, layer.kind, layer.field), start)) for layer in layers)
-        return [(layer, points) for layer, points in curves if len(points.x)]
+        return [(layer, curve) for layer, curve in curves if len(curve.x)]
 
     def build_series(self, lines: Sequence[Line]) -> list[Series]:
         """Build the figure's series, with one style per line or, for a single run, per quantity."""
         if len(lines) == 1 and len(lines[0].runs) == 1:
             run_curves = self.extract_curves(lines[0].runs[0])
             return [
-                Series(index if layer.label else 0, layer, points) for index, (layer, points) in enumerate(run_curves)
+                Series(index if layer.label else 0, layer, curve) for index, (layer, curve) in enumerate(run_curves)
             ]
         if self.build_curves is not None:
             runs = [(index, run) for index, line in enumerate(lines) for run in line.runs]
@@ -154,8 +155,8 @@ class Plot:
         """Collect each layer's curves, one per run of the line."""
         by_layer: dict[tuple[str, str], tuple[Layer, list[Curve]]] = {}
         for run in line.runs:
-            for layer, points in self.extract_curves(run):
-                by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(points)
+            for layer, curve in self.extract_curves(run):
+                by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(curve)
         return list(by_layer.values())
 
     def list_legend_entries(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
@@ -182,9 +183,9 @@ class Plot:
     def list_undrawable_marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
         """List (matplotlib marker, meaning) for each kind of value that occurs but that the y axis cannot show."""
         curves = [series.curve for series in self.build_series(lines)]
-        marks = [("x", "NaN or infinite")] if any(points.find_nonfinite_ranges() for points in curves) else []
-        has_zero = self.log and any(points.find_nonpositive_ranges() for points in curves)
-        return marks + ([("v", "zero or negative")] if has_zero else [])
+        marks = [("x", "NaN or infinite")] if any(curve.find_nonfinite_ranges() for curve in curves) else []
+        has_nonpositive = self.log and any(curve.find_nonpositive_ranges() for curve in curves)
+        return marks + ([("v", "zero or negative")] if has_nonpositive else [])
 
     def describe_bands(self, lines: Sequence[Line]) -> str:
         """Describe the bands and error bars around the means across seeds; empty if there are none."""

@@ -1,6 +1,6 @@
-"""Determine which columns of a loss table hold the loss, seed, status, recipe and hyperparameters.
+"""Determine the role of each column in a table of final losses: loss, seed, status, recipe or hyperparameter.
 
-A recipe is a configuration apart from its seeds.
+A recipe is a configuration apart from its seeds, and `recipe` is the column that names it.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ class Columns:
 
     Attributes:
         header: All column names.
-        count: Number of seeds, in a table of means.
+        count: Number of seeds, if each row is a mean over seeds.
         recipe: The columns named by `--recipe-column`, or else the column `recipe`.
         name: Run name.
-        over: The hyperparameter named by `--over`.
+        over: The swept hyperparameter, named by `--over`.
         settings: Other columns that may be hyperparameters.
         is_native: Whether `llama-c4 runs` or `llama-c4 export` wrote the table.
     """
@@ -64,7 +64,7 @@ def normalize(name: str) -> str:
 def find_config_key(name: str) -> str | None:
     """Return the llama_c4 config key that a column holds, if any."""
     key = name.removeprefix("config.")
-    return key if to_schema_key(key) in leaves() else None
+    return key if to_schema_key(key) in leaves() else None  # leaves(): all settings in the schema
 
 
 def is_known_column(name: str, options: TableOptions) -> bool:
@@ -77,11 +77,14 @@ def is_known_column(name: str, options: TableOptions) -> bool:
 
 
 def find_columns(
-    header: list[str], options: TableOptions, over: str | None, location: str
+    header: list[str], options: TableOptions, swept_key: str | None, location: str
 ) -> tuple[Columns, list[str]]:
     """Assign roles to columns, and return them with warnings about the choice.
 
     Args:
+        header: The column names.
+        options: Column names that the user chose.
+        swept_key: The hyperparameter given to `--over`, if any.
         location: File and line of the header, for errors.
 
     Raises:
@@ -151,7 +154,9 @@ def find_columns(
     is_export = {"run", "state", "final_loss", "best_subset_loss"} <= set(header)
     is_listing = {"run", "state", "final loss"} <= set(header) <= HEADINGS
     is_native = is_export or is_listing
-    over_matches = over and (lookup(over) or [index for index, name in enumerate(header) if name.endswith(f".{over}")])
+    swept_matches = swept_key and (
+        lookup(swept_key) or [index for index, name in enumerate(header) if name.endswith(f".{swept_key}")]
+    )
     columns = Columns(
         header=header,
         loss=loss,
@@ -165,7 +170,7 @@ def find_columns(
         settings=[
             index for index in find_unassigned(".*") if index not in status and _is_setting(header[index], is_native)
         ],
-        over=assign(over_matches or [], "--over"),
+        over=assign(swept_matches or [], "--over"),
         is_native=is_native,
     )
     return columns, warnings

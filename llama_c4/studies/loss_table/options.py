@@ -1,4 +1,4 @@
-"""Options of the loss table reader. `--help` imports this module, so it must stay free of heavy imports."""
+"""Options for reading a table of final losses. `--help` imports this module, so it must avoid heavy imports."""
 
 from __future__ import annotations
 

@@ -38,6 +38,7 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
     """Read the non-empty rows of a file or pipe, with whitespace and Unicode normalized.
 
     Args:
+        path: The file or pipe.
         is_column: Returns True for a known column name. The header is the line with the most known names.
         max_rows: Limit on the rows below the header. Reading stops as soon as it is exceeded.
 
@@ -56,16 +57,16 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
         numbered = ((number, line) for number, line in enumerate(chain(leading_lines, lines), 1) if line.strip())
         return [], *_parse_json_lines(path, _collect_up_to(numbered, max_rows, path))
     index, delimiter = _find_header(path, leading_lines, is_column)
-    above = [
+    rows_above = [
         Row(number, [_clean(line)]) for number, line in enumerate(leading_lines[:index], 1) if line.strip(",; \t\n")
     ]
     rows = _split(path, chain(leading_lines[index:], lines), delimiter, offset=index)
     if delimiter == _ALIGNED_DELIMITER:
-        has_name_lines = bool(above) and above[-1].cells == ["run"]
-        rows = _complete_aligned_rows(chain([above.pop()] if has_name_lines else [], rows), has_name_lines)
-    raw = [next(rows), *_collect_up_to(rows, max_rows, path)]
-    header, *below = (Row(row.line, [_clean(cell) for cell in row.cells]) for row in raw)
-    return above, header, below
+        has_name_lines = bool(rows_above) and rows_above[-1].cells == ["run"]
+        rows = _complete_aligned_rows(chain([rows_above.pop()] if has_name_lines else [], rows), has_name_lines)
+    raw_rows = [next(rows), *_collect_up_to(rows, max_rows, path)]
+    header, *rows_below = (Row(row.line, [_clean(cell) for cell in row.cells]) for row in raw_rows)
+    return rows_above, header, rows_below
 
 
 def build_size_error(location: object, limit: int) -> DataError:
@@ -152,7 +153,7 @@ def _complete_aligned_rows(rows: Iterator[Row], has_name_lines: bool) -> Iterato
             continue
         cells = [*name, *cells]
         header = header or cells
-        yield Row(line, [*cells, ""] if header[len(cells) :] == ["differs in"] else cells)
+        yield Row(line, [*cells, ""] if header[len(cells) :] == ["differs in"] else cells)  # optional last cell
 
 
 def _parse_json_lines(path: Path, lines: list[tuple[int, str]]) -> tuple[Row, list[Row]]:

@@ -23,25 +23,28 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
     warnings.
 
     Args:
+        path: The table file.
         options: Column names and the size limit.
-        over: The swept hyperparameter. If the table has such a column, recipe names include it as `over=VALUE`.
+        over: Key of the swept hyperparameter. If the table has such a column, recipe names include it as `KEY=VALUE`.
 
     Raises:
         DataError: The table is malformed, ambiguous or too large, or has no completed run.
     """
     options = options or TableOptions()
-    limit = options.max_table_runs
-    above, header, rows = read_rows(path, is_column=partial(is_known_column, options=options), max_rows=limit)
+    max_runs = options.max_table_runs
+    rows_above_header, header, rows = read_rows(
+        path, is_column=partial(is_known_column, options=options), max_rows=max_runs
+    )
     columns, warnings = find_columns(header.cells, options, over, f"{path}, line {header.line}")
-    if above:
-        warnings.append(f"skipped above the header: {list_rows(above, columns)}")
-    rows, values, skipped = select_runs(path, rows, columns)
+    if rows_above_header:
+        warnings.append(f"skipped above the header: {list_rows(rows_above_header, columns)}")
+    rows, row_losses, skipped = select_runs(path, rows, columns)
     if not rows:
         raise DataError(
             f"{path}: no completed run has a value in column {header.cells[columns.loss]!r}"
             f"{''.join(f'; {reason}' for reason in skipped)}. Add runs, or choose another column with --loss-column."
         )
-    if columns.is_native:
+    if columns.is_native:  # written by `llama-c4 runs` or `llama-c4 export`
         _check_one_corpus(path, rows, columns)
     recipes, seeds, grouping_warnings = identify_runs(
         path, rows, columns, over=over, is_explicit=bool(options.recipe_column)
@@ -51,7 +54,7 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
     summaries: dict[str, tuple[float, float, int]] = {}
     first_lines: dict[tuple[str, str], int] = {}
     num_runs = 0
-    for row, recipe, seed, loss in zip(rows, recipes, seeds, values, strict=True):
+    for row, recipe, seed, loss in zip(rows, recipes, seeds, row_losses, strict=True):
         location = f"{path}, line {row.line}"
         if (first_line := first_lines.setdefault((recipe, seed), row.line)) != row.line:
             repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first_line}"
@@ -61,15 +64,15 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
                     f"{location}: {repeated}. {fix}, or name the columns that distinguish them with "
                     "--recipe-column and --seed-column."
                 )
-            skipped.append(f"skipped line {row.line}: {repeated}")  # such as one run at two thread counts
+            skipped.append(f"skipped line {row.line}: {repeated}")  # e.g. a rerun with another thread count
             continue
         if seed and columns.count is None:
             losses.setdefault(recipe, {})[PairingKey(seed)] = loss
             continue
         count, sd = _read_count_and_sd(row, columns, location)
         num_runs += count
-        if num_runs > limit:
-            raise build_size_error(f"{location}: seeds={count:g}", limit)
+        if num_runs > max_runs:
+            raise build_size_error(f"{location}: seeds={count:g}", max_runs)
         # Unknown seeds get recipe-specific keys, so that they are never paired across recipes.
         losses.setdefault(recipe, {}).update({PairingKey(str(number), recipe): loss for number in range(1, count + 1)})
         if sd is not None:

@@ -1,6 +1,7 @@
-"""Derive the recipe (configuration apart from the seed) and the seed of each run in a loss table.
+"""Derive the recipe (configuration apart from the seeds) and the seed of each run in a table of final losses.
 
-Numbers are compared by value, so `lr=4e-3` and `lr=0.004` are the same recipe.
+Numbers are compared by value, so `lr=4e-3` and `lr=0.004` are the same recipe. `columns.over` is the column of the
+swept hyperparameter (`--over`), and `columns.is_native` means that llama-c4 wrote the table.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from llama_c4.studies.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_
 from llama_c4.studies.run_table import GENERATED_SUFFIX
 
 _SEPARATE_HINT = "--recipe-column can separate them"
-_GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
+_GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}  # in default run names
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
 _RUN_LENGTH_HEADING = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
 _VERSION_PATTERN = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
@@ -36,7 +37,10 @@ def identify_runs(
     """Name the recipe and seed of each row.
 
     Args:
-        over: A hyperparameter that recipe names must spell as `over=VALUE`.
+        path: The table file, for messages and as the default recipe name.
+        rows: One row per run.
+        columns: The roles of the columns.
+        over: Key of the swept hyperparameter, which recipe names must spell as `KEY=VALUE`.
         is_explicit: Whether the user chose the recipe columns, in which case no other columns are added.
 
     Returns:
@@ -147,11 +151,11 @@ def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str
     If runs under the two spellings share a seed, they cannot be one recipe, so `recipes` is edited in place to separate
     them.
     """
-    positions = defaultdict(list)
+    rows_by_recipe = defaultdict(list)
     for position, recipe in enumerate(recipes):
-        positions[recipe].append(position)
+        rows_by_recipe[recipe].append(position)
     warnings = []
-    for group in positions.values():
+    for group in rows_by_recipe.values():
         if len({tuple(_VERSION_PATTERN.findall(spellings[position])) for position in group}) == 1:
             continue
         formatted = " and ".join(dict.fromkeys(repr(spellings[position]) for position in group))
@@ -217,7 +221,7 @@ def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[s
     independent = []
     groups: list[tuple[str, ...]] = [()] * len(values[indices[0]])
     for index in sorted(indices, key=lambda index: not columns.header[index].endswith("name")):
-        if index == columns.over:  # never drop a column because it varies with `over`: that would hide a confounder
+        if index == columns.over:  # keep columns that vary with the swept key: they may be confounders
             independent.append(index)
         elif _varies_within_groups(values[index], groups):
             independent.append(index)
@@ -235,20 +239,20 @@ def _choose_prefix(index: int, indices: Sequence[int], header: list[str], values
     return f"{(header[index] if is_ambiguous else short).replace(' ', '_')}="
 
 
-def _append_setting(label: str, prefix: str, value: str, over: str | None) -> str:
+def _append_setting(label: str, prefix: str, value: str, swept_key: str | None) -> str:
     """Add a setting to a recipe name, unless the name already has it with the same value."""
-    label, prefix = _expand_key(label, over), _expand_key(prefix, over)
+    label, prefix = _expand_key(label, swept_key), _expand_key(prefix, swept_key)
     present = prefix and re.search(rf"(?:^|[ ,]){re.escape(prefix)}({NUMBER_PATTERN})", label)
     if present and (number := parse_number(value)) is not None and f"{float(present[1]):g}" == f"{number:g}":
         return label
     return f"{label} {prefix}{value or 'null'}".strip()
 
 
-def _expand_key(label: str, over: str | None) -> str:
-    """Expand a short key in a label, such as `lr=`, to the full config key `over`, such as `optim.lr=`."""
-    if over is None or not find_config_key(over) or f"{over}=" in label:
+def _expand_key(label: str, swept_key: str | None) -> str:
+    """Expand the swept key's short form in a label, such as `lr=`, to its full form, such as `optim.lr=`."""
+    if swept_key is None or not find_config_key(swept_key) or f"{swept_key}=" in label:
         return label
-    return re.sub(rf"(?<![^ ,]){re.escape(over.rpartition('.')[2])}=", lambda _: f"{over}=", label)
+    return re.sub(rf"(?<![^ ,]){re.escape(swept_key.rpartition('.')[2])}=", lambda _: f"{swept_key}=", label)
 
 
 def _varies_within_groups(values: Sequence[Hashable], groups: Sequence[Hashable]) -> bool:

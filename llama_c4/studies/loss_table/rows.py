@@ -1,4 +1,4 @@
-"""Separate the completed runs of a loss table from summary rows, comments, and failed or unfinished runs."""
+"""Separate the completed runs in a table of losses from summary rows, comments, and failed or unfinished runs."""
 
 from __future__ import annotations
 
@@ -47,16 +47,16 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
         DataError: A row has the wrong number of cells, or its loss is not a number.
     """
     header = columns.header
-    width = max(index for index, name in enumerate(header) if name or index == columns.loss) + 1
+    num_required_cells = max(index for index, name in enumerate(header) if name or index == columns.loss) + 1
     skipped: dict[str, list[Row]] = defaultdict(list)
     complete = []
     for row in rows:
         # A run name such as #360 in the first column is not a comment.
         may_start_with_name = len(row.cells) == len(header) and 0 in (*columns.recipe, columns.name)
         is_comment = re.match(r"#(?!\d)" if may_start_with_name else "#", row.cells[0])
-        if is_comment or row.cells == header or (len(row.cells) == 1 < width):
+        if is_comment or row.cells == header or (len(row.cells) == 1 < num_required_cells):
             skipped["comment or repeated header"].append(row)
-        elif len(row.cells) < width or any(row.cells[len(header) :]):
+        elif len(row.cells) < num_required_cells or any(row.cells[len(header) :]):
             raise DataError(
                 f"{path}, line {row.line}: {len(row.cells)} cells, but the header has {len(header)}. "
                 "Give each row one cell per column, and quote cells that contain the delimiter, such as decimal commas."
@@ -64,10 +64,10 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
         else:
             complete.append(Row(row.line, row.cells + [""] * (len(header) - len(row.cells))))
 
-    summaries = _find_summary_lines(complete, columns)
+    summary_lines = _find_summary_lines(complete, columns)
     runs, losses, unknown_status = [], [], []
     for row in complete:
-        result = "summary, not a run" if row.line in summaries else _read_loss(path, row, columns)
+        result = "summary, not a run" if row.line in summary_lines else _read_loss(path, row, columns)
         if isinstance(result, str):
             skipped[result].append(row)
             continue
@@ -90,7 +90,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
 
 
 def list_rows(rows: list[Row], columns: Columns) -> str:
-    """Format rows for a warning: by line number, with the recipe, seed and status of the first few."""
+    """Format rows for a warning: by line number, with the configuration, seed and status of the first few."""
     names = columns.recipe or ([columns.name] if columns.name is not None else columns.settings[:3])
     label_columns = [index for index in (*names, columns.seed, *columns.status) if index is not None]
     parts = []
@@ -118,7 +118,7 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
     statuses = {_classify_status(cell) for cell in (text, *(row.cells[index] for index in columns.status))}
     if "unfinished" in statuses:
         return "unfinished run"
-    # Checked before failure: dropping a run that crashed on a NaN would make an unstable recipe look good.
+    # Checked before failure: dropping a run that crashed on a NaN would make an unstable config look good.
     if "diverged" in statuses or _NOT_FINITE.fullmatch(text):
         return math.nan
     if "failed" in statuses:
@@ -144,9 +144,9 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
 def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
     """Find the line numbers of summary rows, such as totals and means.
 
-    A label such as `mean` that occurs with several seeds is taken to be a recipe name, not a summary.
+    A label such as `mean` that occurs with several seeds is taken to be a configuration's name, not a summary.
     """
-    if columns.is_native:
+    if columns.is_native:  # tables written by llama-c4 have no summary rows
         return set()
     label_columns = {0, *columns.recipe, columns.name or 0} - {columns.loss, columns.seed}
     lines = set()

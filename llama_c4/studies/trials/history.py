@@ -1,6 +1,7 @@
-"""The history of tested changes (variants of a baseline), stored in `trials.json` in their common parent folder.
+"""The history of `llama-c4 trial`, which tests changes (variants of a configuration) against a baseline.
 
-Runs are identified by id, so folders may be moved, renamed or reused. The dataclass field names are JSON keys.
+It is stored in `trials.json`, in the parent folder of the baseline and the changes. Runs are identified by id, so
+folders may be moved, renamed or reused. The dataclass field names are JSON keys.
 """
 
 from __future__ import annotations
@@ -28,9 +29,11 @@ class BaselineRecord:
     Attributes:
         baseline: The baseline's folder.
         runs: Ids of the baseline's runs.
-        asked: The `noise` and `freedom` arguments of `trial`. Each is None if it was not given or is infinite.
-        limits: Two loss improvements that are detected with about 50% power, in nats per token. The first is for this
-            rule, and the second for a rule with more runs.
+        asked: The standard deviation across seeds and its degrees of freedom, as passed to `trial`. Each is None if it
+            was not given or is infinite.
+        rule: The sequential test that decides whether to keep a change.
+        limits: The loss improvement that is detected with about 50% power, in nats per token, as [with `rule`, with
+            more runs].
     """
 
     baseline: str
@@ -63,12 +66,12 @@ class TrialHistory:
     against: list[BaselineRecord] = field(default_factory=list)
     changes: list[ChangeRecord] = field(default_factory=list)
 
-    def find(self, baseline: set[str], change: set[str]) -> ChangeRecord | None:
-        """Find the record of a change and its baseline by their run ids. Both may have gained runs since it was
-        written.
-        """
+    def find(self, baseline_run_ids: set[str], change_run_ids: set[str]) -> ChangeRecord | None:
+        """Find the record of a change by its run ids and its baseline's. Runs added since then are allowed."""
         for record in self.changes:
-            if baseline.issuperset(self.against[record.against].runs) and change.issuperset(record.losses):
+            if baseline_run_ids.issuperset(self.against[record.against].runs) and change_run_ids.issuperset(
+                record.losses
+            ):
                 return record
         return None
 
@@ -108,7 +111,7 @@ def _wait_for_lock(folder: Path) -> FolderLock:
 def _history_to_json(history: TrialHistory) -> dict[str, Any]:
     record = asdict(history)
     for baseline in record["against"]:
-        if math.isinf(baseline["rule"]["freedom"]):  # JSON has no infinity
+        if math.isinf(baseline["rule"]["freedom"]):  # degrees of freedom; JSON has no infinity
             baseline["rule"]["freedom"] = None
     return record
 

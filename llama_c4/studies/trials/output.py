@@ -1,4 +1,8 @@
-"""Human-readable output of `llama-c4 trial`: test results and the assumptions of the error rate."""
+"""Human-readable output of `llama-c4 trial`: test results and the assumptions of the false-positive rate.
+
+A trial tests a change (a variant of a configuration) against a baseline. The gain is the baseline's loss minus the
+change's loss.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +39,11 @@ def format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> s
     if decision.verdict == "keep":
         lines.append(describe_guarantee(rule))
     else:
-        detectable, detectable_with_more_runs = baseline.limits
+        # `limits`: smallest detectable gains. `rule.runs`: baseline runs. `rule.most_runs`: maximum runs per change.
+        min_gain, min_gain_with_more_runs = baseline.limits
         lines.append(
-            f"Without pairing, true gains below {detectable:.4f} are detected with less than 50% power "
-            f"({detectable_with_more_runs:.4f} with {max(RECOMMENDED_BASELINE_RUNS, rule.runs)} baseline runs and "
+            f"Without pairing, true gains below {min_gain:.4f} are detected with less than 50% power "
+            f"({min_gain_with_more_runs:.4f} with {max(RECOMMENDED_BASELINE_RUNS, rule.runs)} baseline runs and "
             f"--runs {3 * rule.most_runs})."
         )
     return "\n  ".join(lines)
@@ -51,7 +56,7 @@ def describe_guarantee(rule: LegacyRule | SequentialRule) -> str:
         f"losses are normally "
         "distributed across seeds"
     )
-    if rule.confirm:
+    if rule.confirm:  # the number of new seeds that must confirm a gain
         return f"{rate}; variances may differ."
     return (
         f"{rate} and no change has a larger variance than the baseline; "
@@ -73,6 +78,7 @@ def tabulate_trial(name: str, result: Mapping[str, Any]) -> Table:
         "The gain is the baseline's loss minus the change's, in nats per token. One-sided p-values and two-sided CIs "
         f"are unadjusted; the level accounts for multiple testing. {result['guarantee']}"
     )
+    # `said` is the human-readable verdict.
     notes = [methods if rows else result["said"], *([f"Next run: {result['command']}"] if result["command"] else [])]
     return Table(header, rows or [[name, result["verdict"], *[""] * (len(header) - 2)]], notes)
 

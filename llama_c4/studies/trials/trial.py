@@ -1,4 +1,8 @@
-"""Test one change (a variant of a baseline configuration), and decide to keep it, run another seed, or drop it."""
+"""Test one change (a variant of a baseline configuration), and decide to keep it, run another seed, or drop it.
+
+The gain of a change is the baseline's loss minus the change's loss. The probability of keeping any ineffective change
+(the family-wise error rate) is limited over all changes that are tested in one folder.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +105,7 @@ def trial(
             )
             if variant.losses:
                 history.changes.append(change_record)
-        baseline_record = history.against[change_record.against]
+        baseline_record = history.against[change_record.against]  # `against`: the baseline records
         if change_record.verdict == "again":
             _add_runs(change_record, variant, baseline_record.rule)
         decision = _decide(baseline_record.rule, change_record, variant)
@@ -113,7 +117,7 @@ def trial(
 
 @dataclass(frozen=True)
 class _Options:
-    """The arguments of `trial` that determine its rule."""
+    """The arguments of `trial` that determine its statistical test; see `trial` for their meaning."""
 
     noise: float | None
     freedom: float | None
@@ -123,9 +127,9 @@ class _Options:
     @classmethod
     def from_record(cls, baseline_record: BaselineRecord) -> _Options:
         return cls(
-            baseline_record.asked[0],
-            baseline_record.asked[1],
-            baseline_record.rule.most_runs,
+            baseline_record.asked[0],  # standard deviation across seeds
+            baseline_record.asked[1],  # its degrees of freedom
+            baseline_record.rule.most_runs,  # maximum runs per change
             baseline_record.rule.confirm,
         )
 
@@ -151,7 +155,7 @@ class _Recipe:
     @property
     def seeds(self) -> dict[str, str]:
         """Run id → the seeds by which runs are paired."""
-        return {_get_run_id(run): str(run.draw) for run in self.runs}
+        return {_get_run_id(run): str(run.draw) for run in self.runs}  # draw: the seed, or (seed, data seed)
 
     def by_seed(self, losses: Mapping[str, float | None]) -> dict[str, float]:
         """Key the finite losses by seed instead of run id."""
@@ -212,7 +216,7 @@ def _format_resume_hint(recipe: _Recipe) -> str:
     return f"Resume with\n  {_format_train_command(overrides)}" if overrides else "Finish at least one run first."
 
 
-# --- the rule ---------------------------------------------------------------------------------------------------------
+# --- decision rule ----------------------------------------------------------------------------------------------------
 
 
 def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Recipe, options: _Options) -> int:
@@ -228,10 +232,12 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
     if latest and set(latest.runs) == set(ids) and _Options.from_record(latest) == options:
         return len(history.against) - 1
     if options.noise:
-        noise: Noise | None = Noise.from_sd(options.noise, options.freedom or math.inf)
-    else:  # the confirmation test allows unequal variances, so it must not pool the variance over other recipes
-        noise = _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, variant)
-    if noise is None or noise.spread == 0:
+        seed_variance: Noise | None = Noise.from_sd(options.noise, options.freedom or math.inf)
+    else:  # the confirmation test allows unequal variances, so it must not pool the variance over other configs
+        seed_variance = (
+            _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, variant)
+        )
+    if seed_variance is None or seed_variance.spread == 0:
         raise DataError(
             f"{base.folder}: cannot estimate the standard deviation across seeds from {format_count(len(ids), 'run')}"
             f"{' with identical losses' if len(ids) > 1 else ''}. "
@@ -242,22 +248,24 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
 
     def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> LegacyRule | SequentialRule:
         if is_legacy_history:
-            noise_estimate = Noise.from_sd(noise.spread, df)
+            noise_estimate = Noise.from_sd(seed_variance.spread, df)
             return LegacyRule.plan(
                 fmean(losses.values()), len(losses), noise_estimate, most_runs=runs, changes=changes, risk=risk
             )
         return SequentialRule.plan(
-            losses, noise.spread, df, most_runs=runs, confirm=options.confirm, changes=changes, risk=risk
+            losses, seed_variance.spread, df, most_runs=runs, confirm=options.confirm, changes=changes, risk=risk
         )
 
-    rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *history.remaining_budget())
+    rule = plan(base.by_seed(base.losses), seed_variance.spread_freedom, options.runs, *history.remaining_budget())
     larger_baseline = {str(seed): rule.mean for seed in range(max(rule.runs, RECOMMENDED_BASELINE_RUNS))}
     larger_df = rule.freedom + (0 if options.noise else len(larger_baseline) - rule.runs)
-    limits = [
+    min_detectable_gains = [
         rule.half_power_gain,
         plan(larger_baseline, larger_df, 3 * options.runs, MAX_CHANGES, FAMILY_WISE_ALPHA).half_power_gain,
     ]
-    history.against.append(BaselineRecord(str(base.folder), ids, [options.noise, options.freedom], rule, limits))
+    history.against.append(
+        BaselineRecord(str(base.folder), ids, [options.noise, options.freedom], rule, min_detectable_gains)
+    )
     return len(history.against) - 1
 
 
@@ -268,7 +276,7 @@ def _estimate_baseline_noise(base: _Recipe) -> Noise | None:
 
 
 def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> Noise | None:
-    """Pool the variance over the baseline and the other recipes in its parent folder that have a similar loss.
+    """Pool the variance over the baseline and the other configurations in its parent folder that have a similar loss.
 
     Changes that were not kept are excluded. They got more runs only if their first loss was low, and that selection
     biases their variance.
@@ -281,11 +289,15 @@ def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Re
     nearby_losses = {
         recipe.label: recipe.losses for recipe in recipes if excluded.isdisjoint(map(_get_run_id, recipe.runs))
     }
-    baseline_noise, noise = (
+    baseline_variance, pooled_variance = (
         _estimate_baseline_noise(base),
         estimate_pooled_noise(nearby_losses, near=math.inf) if nearby_losses else None,
     )
-    return baseline_noise if noise is None or (baseline_noise and noise.is_uneven) else noise
+    return (
+        baseline_variance
+        if pooled_variance is None or (baseline_variance and pooled_variance.is_uneven)
+        else pooled_variance
+    )
 
 
 def _add_runs(change_record: ChangeRecord, variant: _Recipe, rule: LegacyRule | SequentialRule) -> None:
@@ -398,7 +410,8 @@ def _is_run_folder(recipe: _Recipe) -> bool:
 def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
     """Build the overrides of the next run.
 
-    Resume a stopped run if there is one. Otherwise use a baseline seed that this recipe lacks, or else a new seed.
+    Resume a stopped run if there is one. Otherwise use a baseline seed that this configuration lacks, or else a new
+    seed.
 
     Returns:
         None while a run is training, or if the configuration cannot be expressed as overrides.
