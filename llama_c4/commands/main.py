@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from argparse import SUPPRESS, ArgumentParser, RawDescriptionHelpFormatter
+from argparse import SUPPRESS, ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from difflib import get_close_matches
 
@@ -45,6 +45,8 @@ COMMAND_GROUPS: dict[str, list[Command]] = {
 }
 """The commands under their section titles, in the order of `llama-c4 --help`."""
 COMMANDS: dict[str, Command] = {command.name: command for group in COMMAND_GROUPS.values() for command in group}
+COMPOSING_COMMANDS = ("train", "prepare", "preflight")
+"""Commands that compose a whole run config, and therefore accept a setting written as `--key=value`."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -96,7 +98,7 @@ def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
     arguments = sys.argv[1:] if argv is None else argv
     if arguments and arguments[0] not in COMMANDS and (similar := get_close_matches(arguments[0], COMMANDS, n=2)):
         parser.error(f"unknown command {arguments[0]}; did you mean {' or '.join(similar)}?")
-    if arguments and arguments[0] in ("train", "prepare", "preflight"):
+    if arguments and arguments[0] in COMPOSING_COMMANDS:
         arguments = translate_flags(arguments)
     args, extra = parser.parse_known_args(arguments)
     if args.command is None:
@@ -104,14 +106,23 @@ def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
         return 2
     unknown = [arg for arg in extra if arg.startswith("-") or not hasattr(args, "rest")]
     if unknown:
-        suggestions = [
-            suggest_override(arg, arguments) for arg in unknown if arg.startswith("--") and hasattr(args, "rest")
-        ]
+        suggestions = [_suggest_fix(args, arg, arguments) for arg in unknown if arg.startswith("--")]
         hint = " ".join(filter(None, suggestions)) or f"see llama-c4 {args.command} --help"
         parser.error(f"{args.command}: unrecognized arguments: {' '.join(unknown)}; {hint}")
     if hasattr(args, "rest"):
         args.rest = [*format_config_dirs(args), *args.rest, *extra]
     return COMMANDS[args.command].run(args)
+
+
+def _suggest_fix(args: Namespace, flag: str, arguments: Sequence[str]) -> str:
+    """Suggest one of the command's options, or an override, for an unknown flag. Return "" if nothing is similar."""
+    if args.command not in COMPOSING_COMMANDS:
+        parser = ArgumentParser(add_help=False)
+        COMMANDS[args.command].add_arguments(parser)
+        options = [option for action in parser._actions for option in action.option_strings]
+        if similar := get_close_matches(flag.partition("=")[0], options, n=1):
+            return f"did you mean {similar[0]}?"
+    return suggest_override(flag, arguments) if hasattr(args, "rest") else ""
 
 
 if __name__ == "__main__":

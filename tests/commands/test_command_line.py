@@ -280,3 +280,16 @@ def test_output_survives_an_ascii_terminal(monkeypatch):
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
     result = subprocess.run([sys.executable, "-m", "llama_c4", "train", "--help"], capture_output=True, check=True)
     assert b"\\u2026" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "suggestion"),
+    [
+        (["generate", "run", "Hello", "--max-new-tokens", "10"], "--tokens"),
+        (["compare", "runs", "--jsn"], "--json"),
+        (["evaluate", "run", "--runtime.device", "cpu"], "runtime.device=cpu"),
+    ],
+)
+def test_unknown_flag_gets_a_suggestion(arguments, suggestion, capsys):
+    assert main(arguments) == 2
+    assert suggestion in capsys.readouterr().err.rpartition(";")[2]
