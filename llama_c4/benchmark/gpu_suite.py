@@ -262,7 +262,7 @@ def format_page(results: Results, *, is_trial: bool) -> str:
         + " This is a smoke test; the numbers are meaningless." * is_trial,
         f"The implementations {parity} (`llama-c4 parity`).",
         "",
-        "| | llama_c4 | goal on an H200 | verdict | reference system, GH200 |",
+        "| | llama_c4 | goal on an H200 | verdict | tiny-llm, GH200 |",
         "|---|---:|---:|---|---:|",
         *(goal.format_row(measured, is_trial=is_trial) for goal in GOALS),
     ]

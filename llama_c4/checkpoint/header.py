@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import diff_settings
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 
@@ -92,7 +93,7 @@ class Position:
         return cls(**valid)
 
     def __str__(self) -> str:
-        micro_steps = f" and {self.micro_step} micro-steps" if self.micro_step else ""
+        micro_steps = f" and {format_count(self.micro_step, 'micro-step')}" if self.micro_step else ""
         return f"update {self.update}{micro_steps}"
 
 

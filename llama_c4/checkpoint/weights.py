@@ -113,7 +113,7 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
         except CorruptCheckpointError as error:
             errors.append(str(error))
     listed = "".join(f"\n  {message}" for message in errors)
-    no_checkpoint = "no checkpoint found; pass a run that has trained, an epoch checkpoint or a checkpoint file"
+    no_checkpoint = "no checkpoint found; pass a run folder that contains a checkpoint, or the path of a checkpoint"
     if (run_dir / RESULT_FILE).is_file():
         overrides = "run.on_finished=restart training.checkpoint_policy=final"
         no_checkpoint = f"the run finished without keeping a checkpoint; to get one, train it again with {overrides}"

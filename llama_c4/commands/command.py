@@ -97,7 +97,7 @@ def add_launcher_options(parser: ArgumentParser) -> None:
 
 def add_statistics_options(parser: ArgumentParser) -> None:
     """Add `--tie`, `--noise` and `--json`, for commands that compare losses statistically."""
-    help_text = "equivalence margin: smaller loss differences count as ties, in nats per target; default: 0.005"
+    help_text = "equivalence margin: smaller loss differences count as ties, in nats per token; default: 0.005"
     parser.add_argument("--tie", type=parse_positive_nats, default=0.005, metavar="NATS", help=help_text)
     help_text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
     parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)

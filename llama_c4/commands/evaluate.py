@@ -180,7 +180,7 @@ def _format_result(result: dict[str, Any], path: Path, position: str, scope: str
     bits = "" if result["bits_per_byte"] is None else f", {result['bits_per_byte']:.4f} bits per byte"
     worker = f", worker {result['worker']}" if "worker" in result else ""
     return (
-        f"{path} ({position}{worker}): {scope} validation loss {result['loss']:.6f} nats per target, "
+        f"{path} ({position}{worker}): {scope} validation loss {result['loss']:.6f} nats per token, "
         f"perplexity {result['perplexity']:.3f}{bits}, {result['num_targets']} targets"
     )
 

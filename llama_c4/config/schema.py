@@ -874,7 +874,7 @@ class EvaluationConfig:
     topology.name=identity.
     """
     forward_tolerance: float | None = observation(gt=0, before=None)
-    """Warn if the training and evaluation forward passes differ by more than this many nats per target on the same
+    """Warn if the training and evaluation forward passes differ by more than this many nats per token on the same
     tokens. null disables the check.
     """
     samples: int = observation(ge=0, before=0)

@@ -80,7 +80,7 @@ def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
     key = "model.document_end" if isinstance(model, LlamaConfig) else "model.document_begin"
     problem, hint = f"separates documents with token {cache.eos_id}", f"Set {key}={cache.eos_id}"
     if cache.eos_id is None:
-        problem = "has no documents"
+        problem = "has no document separator token"
         hint = f"Set {key}=null" if isinstance(model, LlamaConfig) else "Use a text corpus"
     raise DataError(f"{key}={token}, but data.cache_dir={cache.path} {problem}. {hint}.")
 

@@ -89,7 +89,10 @@ class FixedSet:
         """
         stored_length = self.tokens.shape[1] - 1
         if stored_length % context_length:
-            raise DataError(f"rows of {stored_length} targets cannot be cut into sequences of {context_length}")
+            raise DataError(
+                f"the fixed set's rows of {stored_length} targets cannot be cut into sequences of {context_length}. "
+                f"Use a context length that divides {stored_length}."
+            )
         if stored_length == context_length:
             return self.tokens
         return sliding_window_view(self.tokens, context_length + 1, axis=1)[:, ::context_length].reshape(
@@ -217,7 +220,7 @@ def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
         raise DataError(
             f"{cache.path}: the cache has {available} sequences of {spec.context_length} targets, but the fixed set "
-            f"needs {spec.num_rows}. {hint}."
+            f"needs {spec.num_rows} sequences. {hint}."
         )
 
 

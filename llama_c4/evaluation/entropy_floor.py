@@ -53,7 +53,7 @@ def check_entropy_floor(
     standard_error = math.sqrt(squared_deviations / (count - 1) / count)
     if floor - loss > STANDARD_ERRORS * standard_error + ROUNDING_TOLERANCE:
         raise TrainingError(
-            f"the validation loss{context} is {loss:.6f} nats per target, more than {STANDARD_ERRORS} standard errors "
+            f"the validation loss{context} is {loss:.6f} nats per token, more than {STANDARD_ERRORS} standard errors "
             f"({standard_error:.6f} each) below the source's entropy of {floor:.6f}. Look for a label leak: "
             "attention to later tokens, unshifted targets, or validation text in the training data."
         )

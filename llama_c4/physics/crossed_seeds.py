@@ -67,7 +67,7 @@ def main() -> None:
     print(f"| init seed ↓ data seed → | {' | '.join(map(str, data_seeds))} |\n|{' --- |' * (len(data_seeds) + 1)}")
     for seed, row in zip(init_seeds, losses, strict=True):
         print(f"| {seed} | {' | '.join(f'{loss:.4f}' for loss in row)} |")
-    print(f"\nmean {losses.mean():.4f}, standard deviation across runs {losses.std(ddof=1):.4f} nats per target\n")
+    print(f"\nmean {losses.mean():.4f}, standard deviation across runs {losses.std(ddof=1):.4f} nats per token\n")
     print("| source | standard deviation (nats) | fraction of variance | 95% CI |\n| --- | --- | --- | --- |")
     for name, component in zip(COMPONENT_NAMES, estimate_variance_components(losses), strict=True):
         low, high = component.interval

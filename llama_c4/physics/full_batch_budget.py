@@ -102,7 +102,7 @@ def main() -> None:
     """Print the updates for each batch size, the fitted curve and the full-batch prediction."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", type=Path, help="folder that contains the run folders")
-    parser.add_argument("--loss", type=float, required=True, help="target validation loss, in nats per target")
+    parser.add_argument("--loss", type=float, required=True, help="target validation loss, in nats per token")
     parser.add_argument("--fixed-tokens", type=int, required=True, help="number of targets in the full batch")
     args = parser.parse_args()
     try:

@@ -80,7 +80,7 @@ def draw(axes: Axes, configurations: Sequence[RecipeRuns]) -> None:
             (line,) = axes.plot(x, y, color=LIGHT_COLORS[f"s{index}"], linewidth=1.4, label=label)
             axes.plot(x[-1:], y[-1:], MARKERS[index], color=line.get_color())
     axes.invert_xaxis()
-    axes.set(xlabel="loss on a fixed sample of the training set (nats per target)", ylabel="validation loss")
+    axes.set(xlabel="loss on a fixed sample of the training set (nats per token)", ylabel="validation loss")
 
 
 def main() -> None:

@@ -96,7 +96,7 @@ def format_run_section(folder: Path, card: DatasetCard) -> str:
         f"## `{card.run}`\n\nRun: {escape_markdown(card.title)}\n",
         _format_table(("setting", "value"), ((name, escape_markdown(value)) for name, value in card.settings.items())),
         _format_table(
-            ("loss, nats per target", "value", "after update"), _read_last_losses(folder / card.run / "metrics.jsonl")
+            ("loss, nats per token", "value", "after update"), _read_last_losses(folder / card.run / "metrics.jsonl")
         ),
         _format_table(("path", "contents"), contents),
     ]
@@ -114,7 +114,7 @@ def write_analyses_card(folder: Path) -> None:
     parts = [
         "# Curvature at the checkpoints\n",
         "Each analysis of `../checkpoints/step_XXXXXX` has a JSON file with its results and settings, and an .npz file "
-        "of the same name with its arrays. Losses are in nats per target. `…_error` is a sampling error, and "
+        "of the same name with its arrays. Losses are in nats per token. `…_error` is a sampling error, and "
         "`…_residual` bounds the distance to a true eigenvalue.\n",
         _format_table(("key", "meaning"), ((f"`{key}`", meaning) for key, meaning in ANALYSIS_DESCRIPTIONS.items())),
     ]

@@ -64,7 +64,7 @@ def render_metric_cards(run: RunSummary) -> Markup:
     non_embedding_parameters = run.environment.get("non_embedding_parameters")
     training_seconds, elapsed_seconds = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
-        ("loss", formatting.format_loss(evaluation.get("loss")), f"nats per target, {scope}"),
+        ("loss", formatting.format_loss(evaluation.get("loss")), f"nats per token, {scope}"),
         ("perplexity", formatting.format_compact(evaluation.get("perplexity")), scope),
         ("bits per byte", formatting.format_loss(evaluation.get("bits_per_byte")), scope),
         (

@@ -47,7 +47,7 @@ IMPORTANT_KEYS = (
     *("optim.beta1", "lr_schedule.warmup_steps", "topology.name", "topology.num_workers"),
 )
 """Fixed settings to list on the card, most important first. Results may not generalize to other values."""
-HEADER = ("setting", "best value", "Δ loss", "95% CI", "df", "p", "n", "result")
+HEADER = ("tested value", "best value", "Δ loss", "95% CI", "df", "p", "n", "result")
 IS_NUMERIC_COLUMN = (False, False, True, False, True, True, True, False)
 VERDICT_LABELS = {
     "worse": "significantly worse",

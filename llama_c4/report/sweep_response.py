@@ -134,7 +134,7 @@ def _draw_chart(
         ticks = _select_ticks(sorted({float(point.recipe[key]) for points in series for point in points}), layout)
         axes.set_xticks(ticks, [formatting.format_tick(value) for value in ticks])
         axes.set_xticks([], minor=True)
-        axes.set(xlabel=key, ylabel="nats per target")
+        axes.set(xlabel=key, ylabel="nats per token")
 
     return render_custom_svg(re.sub(r"[^\w.-]+", "-", title), draw, layout, titles=tooltips)
 
@@ -182,7 +182,7 @@ def render_heat_map(points: Sequence[SweepPoint], *, title: str) -> Markup:
         for row in rows
     ]
     rest = f" Best over {', '.join(keys[2:])}." if keys[2:] else ""
-    caption = f"Final loss on the full validation split, in nats per target; darker is lower.{rest}"
+    caption = f"Final loss on the full validation split, in nats per token; darker is lower.{rest}"
     table = render_scrolling_table(element("thead", head), element("tbody", cells))
     return element("figure", element("h3", title), table, element("figcaption", caption))
 

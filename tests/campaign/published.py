@@ -16,7 +16,7 @@ LOSSES = {
     ("90m", 0.001, 0.1, 0.99): 3.049379,
     ("90m", 0.003, 0.1, 0.99): 3.122935,
 }
-"""Full-validation loss in nats per target."""
+"""Full-validation loss in nats per token."""
 
 TO_50M = [{"optim.lr": 0.001, "optim.weight_decay": 0.1}, {"optim.lr": 0.003, "optim.weight_decay": 0.1}]
 TO_90M = [{**recipe, "optim.beta2": 0.99} for recipe in TO_50M]

@@ -156,7 +156,7 @@ def test_components_and_counters_are_restored(tmp_path: Path) -> None:
     assert (resumed.progress.update, resumed.progress.micro_step, resumed.progress.sequences) == (7, 1, 8)
     assert resumed.loader.loaded is not None
     assert resumed.loader.loaded.machine_changes == ("runtime.threads: 2 → 8",)
-    assert "resuming from" in resumed.messages[-1] and "(update 7 and 1 micro-steps)" in resumed.messages[-1]
+    assert "resuming from" in resumed.messages[-1] and "(update 7 and 1 micro-step)" in resumed.messages[-1]
 
 
 def draws() -> list[float]:

@@ -246,7 +246,7 @@ def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None
     folder = write_run(tmp_path, "stopped", updates=50, state="interrupted")
     (folder / "evaluations.jsonl").write_text('{"scope": "full", "update": 50, "loss": 4.25, "perplexity": 70.1}\n')
     assert (
-        "4.2500nats per target, full validation split, from `llama-c4 evaluate` after update 50"
+        "4.2500nats per token, full validation split, from `llama-c4 evaluate` after update 50"
         in Reader(render_without_figures(folder)).text
     )
     assert (

@@ -215,7 +215,8 @@ class TextPreparation:
         record = working_folder.get_tokenizer_record()
         if record is not None:
             return load_cached_tokenizer(working_folder.path, record, name=self._data.tokenizer), record
-        self._display.note(f"tokenizer: {self._data.tokenizer}")
+        is_trained = self._data.tokenizer == "train"
+        self._display.note("training a tokenizer" if is_trained else f"loading the tokenizer {self._data.tokenizer}")
         tokenizer, origin_fields = load_tokenizer(self._data, source, vocab_size=self._vocab_size)
         if tokenizer.may_lose_text:
             self._display.warn(

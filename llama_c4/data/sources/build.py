@@ -114,7 +114,7 @@ def build_empty_split_error(data: TextConfig, split: str) -> DataError:
     else:
         hint = "The training and validation splits each need at least one document."
     setting = f"data.files={data.files}" if isinstance(data, C4FilesConfig | FilesConfig) else f"data={data.name}"
-    return DataError(f"{setting}: the {split} split has no document with text. {hint}")
+    return DataError(f"{setting}: no document with text is left for the {split} split. {hint}")
 
 
 def build_text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:

@@ -16,7 +16,7 @@ FINAL_LOSS = "final_validation/loss"
 LEARNING_RATE_KEY = "optim.lr"
 DEFAULT_SETTING_KEYS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
 """The settings shown next to the final loss if the caller specifies none."""
-LOSS_UNIT = "nats per target"
+LOSS_UNIT = "nats per token"
 
 
 @dataclass(frozen=True)

@@ -78,7 +78,7 @@ PLOTS = (
     Plot(
         "loss",
         "Loss",
-        "loss (nats per target)",
+        "loss (nats per token)",
         "Lines: mean training loss per logging window. Small markers: validation subset, at the end of each epoch. "
         "Small pale markers: training sample. Large markers: full validation split, after the last update. Log axis.",
         LOSSES,
@@ -88,7 +88,7 @@ PLOTS = (
     Plot(
         "loss_last_half",
         "Loss, second half of the budget",
-        "loss (nats per target)",
+        "loss (nats per token)",
         "The losses in the second half of training, on a linear axis.",
         LOSSES,
         start_fraction=0.5,
@@ -122,7 +122,7 @@ PLOTS = (
     Plot(
         "worker_loss",
         "Losses of the packed workers",
-        "loss (nats per target)",
+        "loss (nats per token)",
         f"Per-worker loss of the first {MAX_WORKERS} packed workers; lines and markers as above. Log axis.",
         (),
         log=True,

@@ -112,7 +112,7 @@ DYNAMICS_PLOTS = (
     Plot(
         "line_probe",
         "Loss along the update",
-        "loss change (nats per target)",
+        "loss change (nats per token)",
         "Measured on a fixed data sample (probe set). 0 is the weights before an update, and 1 the weights after it.",
         (),
         x_label="fraction of the update",

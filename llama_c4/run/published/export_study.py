@@ -30,7 +30,7 @@ README_TEMPLATE = """{header}
 
 | file | content |
 | --- | --- |
-| `runs.jsonl` | one row per run: state, results (losses in nats per target) and the settings that differ |
+| `runs.jsonl` | one row per run: state, results (losses in nats per token) and the settings that differ |
 | `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
 | `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
 | `configs/RUN.yaml` | each run's full config, to reproduce it |
