@@ -27,7 +27,7 @@ _FILE_HINT = "see sweeps/campaign_demo.yaml for an example"
 _RESOURCES_KEY_PATTERN = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
 
 
-def open_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> CampaignDefinition:
+def find_and_load_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> CampaignDefinition:
     """Load a campaign from a file, or by name from the built-in sweeps or a custom config directory.
 
     Args:

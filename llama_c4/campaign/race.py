@@ -29,7 +29,7 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.stats.race import DEFAULT_RISK, Race
 from llama_c4.stats.race_risk import estimate_risk
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 
 logger = get_logger(__name__)
@@ -166,21 +166,21 @@ def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complet
             if entry["mean"] is not None
         }
         # Reuse the stored estimate, so that a change to the estimator's code cannot affect a race in progress.
-        noise = noise or Noise.from_sd(first_analysis["noise"]["sigma"], first_analysis["noise"]["freedom"])
+        noise = noise or SeedVariance.from_sd(first_analysis["noise"]["sigma"], first_analysis["noise"]["freedom"])
     return Race.begin(
         losses, top=rule.top, tie=rule.tie or DEFAULT_TIE_MARGIN, risk=rule.risk or DEFAULT_RISK, noise=noise
     )
 
 
-def _serialize_noise(noise: Noise) -> dict[str, float | None]:
+def _serialize_noise(noise: SeedVariance) -> dict[str, float | None]:
     return {"sigma": noise.sigma, "freedom": None if math.isinf(noise.freedom) else noise.freedom}
 
 
-def _read_configured_noise(rule: Promotion) -> Noise | None:
-    return None if rule.noise is None else Noise.from_sd(rule.noise, rule.noise_freedom or math.inf)
+def _read_configured_noise(rule: Promotion) -> SeedVariance | None:
+    return None if rule.noise is None else SeedVariance.from_sd(rule.noise, rule.noise_freedom or math.inf)
 
 
-def _build_risk_record(rule: Promotion, num_recipes: int, noise: Noise) -> dict[str, Any]:
+def _build_risk_record(rule: Promotion, num_recipes: int, noise: SeedVariance) -> dict[str, Any]:
     """Estimate the risk of losing a truly best configuration. If it exceeds `rule.risk`, suggest settings."""
     assert rule.seeds is not None
     tie, max_risk = rule.tie or DEFAULT_TIE_MARGIN, rule.risk or DEFAULT_RISK

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from llama_c4.campaign.candidates import CandidateRun, compose_candidates
-from llama_c4.campaign.definition import open_definition
+from llama_c4.campaign.definition import find_and_load_definition
 from llama_c4.campaign.driver import build_stages
 from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.config.composition.hydra_compose import compose_hydra
@@ -83,7 +83,7 @@ def configure_campaign(
         raise ConfigError(
             f"{run_overrides[0]}: a campaign's runs are defined by its file. Add it to `overrides` there."
         )
-    definition = open_definition(file, split_config_dirs(overrides)[0])
+    definition = find_and_load_definition(file, split_config_dirs(overrides)[0])
     folder = folder or outputs / "campaigns" / definition.name
     launcher_choice = [override for override in overrides if parse_key(override) == LAUNCHER_GROUP]
     job_settings += list_custom_groups(overrides)

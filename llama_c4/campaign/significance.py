@@ -14,7 +14,7 @@ from typing import Any
 from llama_c4.campaign.promotion import RankedRecipe, Recipe, serialize_recipe
 from llama_c4.metrics.records import to_strict
 from llama_c4.results.labels import build_run_labels, disambiguate
-from llama_c4.stats.seed_variance import estimate_moderated_noise
+from llama_c4.stats.seed_variance import estimate_moderated_variance
 from llama_c4.stats.t_tests import max_sd_for_significance
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.method_descriptions import describe_methods, format_interval, format_test
@@ -90,7 +90,7 @@ def assess_significance(
     variances = {
         name: seed_variance
         for name, stage_losses in losses.items()
-        if (seed_variance := estimate_moderated_noise(stage_losses))
+        if (seed_variance := estimate_moderated_variance(stage_losses))
     }
     # `spread_freedom` is the degrees of freedom of the variance estimate.
     source_stage = max(variances, key=lambda name: variances[name].spread_freedom, default="")

@@ -350,7 +350,7 @@ def _build_checkpoint(path: Path, index: Any, *, parts: Mapping[str, Any], versi
             **{field: index[field] for field in ("kind", "header", "progress", "files")}, parts=parts
         )
     except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{path} {_FOREIGN_FILE} (the index lacks a field)") from error
+        raise CheckpointError(f"{path} {_FOREIGN_FILE} (its metadata is incomplete)") from error
     if FORMAT_VERSIONS.get(checkpoint.kind) != version:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (kind {checkpoint.kind} in a file of format version {version})")
     return checkpoint

@@ -182,7 +182,8 @@ class TokenFiles:
                 raise DataError(f"{path} cannot be read as an array ({error}). Download it again.") from None
         if rows.dtype != np.uint16 or rows.ndim != 2:
             raise DataError(
-                f"{path} contains {rows.dtype} {list(rows.shape)}; expected uint16 [M, T + 1]. Download it again."
+                f"{path} contains {rows.dtype} {list(rows.shape)}; "
+                "expected uint16 [sequences, context_length + 1]. Download it again."
             )
         if rows.shape[1] != self._row_tokens:
             raise DataError(

@@ -43,8 +43,8 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
     """
     if model.num_workers is not None:
         raise ValueError(
-            "curvature needs a single model, but this model holds several packed workers. Extract the weights of one "
-            "worker, or the workers' mean, from their flat parameter buffer (`Arena`)."
+            "curvature needs a single model, but this model holds several packed workers. Load the run with "
+            "llama_c4.load(path) for the workers' mean, or with worker=K for one worker."
         )
     device, dtype = model.output_head.device, model.output_head.dtype
     # head_size matters only if an attention kernel is explicitly selected.

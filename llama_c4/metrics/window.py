@@ -37,7 +37,7 @@ class StepOutcome:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Totals:
+class WindowStats:
     """The statistics of a window, copied to the host.
 
     Attributes:
@@ -78,7 +78,7 @@ class Window:
         self.updates += 1
         self.targets += targets
 
-    def fetch(self, outcome: StepOutcome) -> Totals:
+    def fetch(self, outcome: StepOutcome) -> WindowStats:
         """Copy the sums, and the gradient norm of the latest update (`outcome`), to the host in a single transfer.
 
         Raises:
@@ -90,7 +90,7 @@ class Window:
         num_workers = norms.numel()
         losses, grad_norms = [value / self.targets for value in host_values[:num_workers]], host_values[num_workers:-1]
         has_worker_axis = norms.dim() == 1
-        return Totals(
+        return WindowStats(
             loss=_average_finite(losses),
             grad_norm=max(filter(math.isfinite, grad_norms), default=grad_norms[0]),
             clipped=int(host_values[-1]),

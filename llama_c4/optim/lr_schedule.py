@@ -52,11 +52,11 @@ def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets
         batch_tokens: Tokens per full update, the unit of `warmup_steps`.
         total_targets: Length of the run in tokens, `TrainingPlan.total_targets`.
     """
-    warmup = compute_warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
+    warmup = compute_warmup_tokens(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return SCHEDULES[type(config)](config, warmup, total_targets)
 
 
-def compute_warmup_targets(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
+def compute_warmup_tokens(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
     """Return the exact warm-up length in tokens: warmup_steps · batch_tokens, or warmup_fraction · total."""
     if config.warmup_steps is not None:
         return Fraction(config.warmup_steps * batch_tokens)
@@ -137,7 +137,7 @@ SCHEDULES: dict[type, Callable[..., Multiplier]] = {
 }
 
 
-def last_extensible_target(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> int | None:
+def max_tokens_for_extension(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> int | None:
     """Return the token count up to which the learning rate does not depend on the length of the run.
 
     A run can be extended to a larger token budget from any checkpoint up to this position.
@@ -150,7 +150,7 @@ def last_extensible_target(config: LrScheduleConfig, *, batch_tokens: int, total
         return None
     if isinstance(config, ConstantConfig) or config.decay_fraction == 0:
         return total_targets
-    warmup = compute_warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
+    warmup = compute_warmup_tokens(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return min(
         math.floor(compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total_targets)),
         total_targets,

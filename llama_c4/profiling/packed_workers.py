@@ -45,7 +45,7 @@ def run_packed_benchmark(
 
     Args:
         overrides: Config overrides, as for `llama-c4 train`. If they select a single model, `topology=packed4_awc`
-            (four workers) is added.
+            (four workers, adapt-while-combine gossip) is added.
         protocol: Timing settings.
         num_workers: Worker counts to measure. If empty, uses the topology's count, or 4 and 8 if it is not packed.
         records: File to append the results to. The figure is written next to it.

@@ -18,7 +18,7 @@ from llama_c4.report.plotting.palette import NUM_HUES, get_line_style
 from llama_c4.report.plotting.spec import LAYOUTS, Layout
 from llama_c4.report.run_details import render_legend_key, render_scrolling_table
 from llama_c4.stats.optimum_fit import FittedMinimum, fit_optimum
-from llama_c4.stats.seed_variance import estimate_moderated_noise
+from llama_c4.stats.seed_variance import estimate_moderated_variance
 
 DARKEST_PERCENT = 60
 """Colour intensity of the heat map cell with the lowest loss."""
@@ -83,7 +83,7 @@ def render_response_chart(points: Sequence[SweepPoint], key: str, *, title: str)
 
 def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[FittedMinimum | None]:
     """Fit the minimum of each line, using the seed variance estimated from all lines."""
-    seed_variance = estimate_moderated_noise(
+    seed_variance = estimate_moderated_variance(
         {str(index): point.losses for index, point in enumerate(chain.from_iterable(series))}
     )
     diverged: Mapping[Any, float] = {None: math.nan}

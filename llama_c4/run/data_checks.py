@@ -37,7 +37,7 @@ from llama_c4.data.cache_match import (
 )
 from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.log import get_logger
-from llama_c4.optim.lr_schedule import last_extensible_target
+from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.loggers import check_loggers
 from llama_c4.runtime.torchrun_env import read_rank_info
@@ -97,7 +97,7 @@ def can_extend(saved: Path, config: RunConfig) -> bool:
     except ConfigError:
         return False
     saved_total_tokens, batch_tokens = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
-    has_decayed = (saved.parent / RESULT_FILE).exists() and saved_total_tokens != last_extensible_target(
+    has_decayed = (saved.parent / RESULT_FILE).exists() and saved_total_tokens != max_tokens_for_extension(
         saved_config.lr_schedule, batch_tokens=batch_tokens, total_targets=saved_total_tokens
     )
     return saved_total_tokens < build_run_plan(config).total_targets and not has_decayed

@@ -11,7 +11,7 @@ from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import describe_cache
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.ops.linear import cpu_supports_bfloat16
-from llama_c4.optim.lr_schedule import compute_warmup_targets
+from llama_c4.optim.lr_schedule import compute_warmup_tokens
 from llama_c4.run.build import resolve_micro_batch_size
 from llama_c4.run.estimate import resolve_loss_backend
 from llama_c4.run.probes import SharedContext
@@ -39,7 +39,7 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     yield f"{describe_cache(shared.cache)}; training reads {usage}"
 
     batch_tokens = plan.batch_blocks * plan.context_length
-    warmup = compute_warmup_targets(config.lr_schedule, batch_tokens=batch_tokens, total_targets=total_targets)
+    warmup = compute_warmup_tokens(config.lr_schedule, batch_tokens=batch_tokens, total_targets=total_targets)
     if 2 * warmup > total_targets:
         problem = f"the warm-up takes {float(warmup / total_targets):.0%} of the run"
         if warmup > total_targets:

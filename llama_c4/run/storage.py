@@ -26,7 +26,7 @@ from llama_c4.data.loading.loader import BlockStream
 from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
-from llama_c4.optim.lr_schedule import last_extensible_target
+from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import can_extend
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import SharedContext, Trainable
@@ -194,7 +194,7 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
 
     A checkpoint cannot be extended if any learning rate that it has already used depended on the old budget.
     """
-    last_extensible = last_extensible_target(
+    last_extensible = max_tokens_for_extension(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
     )
     if last_extensible is None:

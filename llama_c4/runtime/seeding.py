@@ -33,7 +33,7 @@ def seed_global_generators(seed: int) -> None:
 
     This makes a run independent of earlier work in its process, and makes third-party code that uses them reproducible.
     """
-    if is_library_call():
+    if is_library_call():  # a script that calls the Python API gets its generator states back afterwards
         undo_after_call(restore_rng_state, get_rng_state())
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 (the global generator is intended)

@@ -23,7 +23,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from llama_c4.stats.distributions import build_scale_quadrature, find_root
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 
 MAX_CHANGES = 100
 FAMILY_WISE_ALPHA = 0.05
@@ -83,7 +83,7 @@ class LegacyRule:
 
     @classmethod
     def plan(
-        cls, mean: float, runs: int, seed_variance: Noise, *, most_runs: int, changes: int, risk: float
+        cls, mean: float, runs: int, seed_variance: SeedVariance, *, most_runs: int, changes: int, risk: float
     ) -> LegacyRule:
         """Choose the final threshold so that the family-wise error rate over `changes` tests is at most `risk`."""
         factor = find_final_threshold(runs / (most_runs // 4), seed_variance.spread_freedom, changes, risk)

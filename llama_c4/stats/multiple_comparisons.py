@@ -13,7 +13,7 @@ from statistics import fmean
 import numpy as np
 
 from llama_c4.stats.distributions import build_scale_quadrature, find_root, t_quantile, tukey_critical, tukey_tail
-from llama_c4.stats.seed_variance import Losses, Noise, select_finished_recipes
+from llama_c4.stats.seed_variance import Losses, SeedVariance, select_non_diverged_recipes
 from llama_c4.stats.t_tests import Difference, compare_means
 
 
@@ -45,11 +45,11 @@ class Contrast:
 
 def order_by_mean(losses: Losses) -> list[str]:
     """List the configurations whose losses are all finite, lowest mean first."""
-    return sorted(select_finished_recipes(losses), key=lambda name: fmean(losses[name].values()))
+    return sorted(select_non_diverged_recipes(losses), key=lambda name: fmean(losses[name].values()))
 
 
 def contrast_with_best(
-    losses: Losses, seed_variance: Noise | None, *, paired: bool | None = None
+    losses: Losses, seed_variance: SeedVariance | None, *, paired: bool | None = None
 ) -> dict[str, Contrast]:
     """Test each configuration whose losses are all finite against the best, omitting any that cannot be tested.
 
@@ -63,7 +63,7 @@ def contrast_with_best(
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
-def select_best_subset(losses: Losses, seed_variance: Noise) -> list[str]:
+def select_best_subset(losses: Losses, seed_variance: SeedVariance) -> list[str]:
     """Select a subset that contains the true best configuration with 95% probability (Gupta), lowest mean first.
 
     The subset can be smaller than the set of configurations whose `Contrast.interval` includes zero. Do not report

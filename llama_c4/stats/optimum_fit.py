@@ -22,7 +22,7 @@ import numpy as np
 
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.multiple_comparisons import select_best_subset
-from llama_c4.stats.seed_variance import Noise, select_finished_recipes
+from llama_c4.stats.seed_variance import SeedVariance, select_non_diverged_recipes
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 
 FIT_WINDOW = 0.03
@@ -178,7 +178,7 @@ class OptimumFit:
 
 def fit_optimum(
     losses_by_value: LossesByValue,
-    seed_variance: Noise | None,
+    seed_variance: SeedVariance | None,
     *,
     tie: float = DEFAULT_TIE_MARGIN,
     scale: Scale = LOG_SCALE,
@@ -198,7 +198,7 @@ def fit_optimum(
     runs = {str(index): losses_by_value[value] for index, value in enumerate(values)}
     means = {
         int(index): math.fsum(seed_losses.values()) / len(seed_losses)
-        for index, seed_losses in select_finished_recipes(runs).items()
+        for index, seed_losses in select_non_diverged_recipes(runs).items()
     }
     if not means:
         return None
@@ -247,7 +247,7 @@ def _fit_minimum(
     losses_by_value: LossesByValue,
     means: Mapping[int, float],
     best_index: int,
-    seed_variance: Noise,
+    seed_variance: SeedVariance,
     equivalence_margin: float,
     scale: Scale,
 ) -> FittedMinimum | None:

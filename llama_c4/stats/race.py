@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.stats.seed_variance import Losses, Noise, estimate_pooled_noise
+from llama_c4.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
 
 DEFAULT_RISK = 0.05
 """Default probability of eliminating a true best configuration."""
@@ -61,19 +61,21 @@ class Race:
     top: int
     tie: float
     risk: float
-    noise: Noise
+    noise: SeedVariance
     initial_losses: Losses
 
     @classmethod
-    def begin(cls, initial_losses: Losses, *, top: int, tie: float, risk: float, noise: Noise | None = None) -> Race:
+    def begin(
+        cls, initial_losses: Losses, *, top: int, tie: float, risk: float, noise: SeedVariance | None = None
+    ) -> Race:
         """Start a race of configurations that share at least two seeds. The class docstring describes the arguments.
 
         If `noise` (a seed variance from other runs) is None, the variance is pooled over all configurations or, if
         their variances differ significantly, only over the configurations near the best.
         """
-        estimate = noise or estimate_pooled_noise(initial_losses, near=math.inf)
+        estimate = noise or estimate_pooled_variance(initial_losses, near=math.inf)
         if noise is None and _fails_levene(initial_losses):
-            estimate = estimate_pooled_noise(initial_losses)
+            estimate = estimate_pooled_variance(initial_losses)
         assert estimate is not None
         return cls(top, tie, risk, estimate, initial_losses)
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from llama_c4.stats.race import compute_h2, elimination_margin
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 
 _NUM_RACES = 10_000
 """Number of simulated races. The standard error of a 5% risk is then 0.2 percentage points."""
@@ -46,7 +46,7 @@ class RaceRisk:
 def estimate_risk(
     num_configs: int,
     seeds_per_round: Sequence[int],
-    seed_variance: Noise,
+    seed_variance: SeedVariance,
     *,
     top: int,
     carry: int,
@@ -66,7 +66,8 @@ def estimate_risk(
         target: The allowed risk.
     """
     true_means = np.where(np.arange(num_configs) < top, 0.0, tie)
-    h2, df = compute_h2(num_configs, top, seed_variance.freedom, target), seed_variance.freedom  # degrees of freedom
+    df = seed_variance.freedom
+    h2 = compute_h2(num_configs, top, df, target)  # the constant h² that sets the width of the elimination margin
 
     def simulate_worst_ranks(seed_counts: Sequence[int]) -> np.ndarray:
         """Simulate the final rank of the worst-ranked truly best configuration, [races]; inf if one was eliminated."""

@@ -1,8 +1,8 @@
 """Estimate the variance of the final loss across seeds, sharing information between configurations.
 
 In names, `noise` means this seed variance, and `recipe` means a configuration apart from its seeds. With configuration
-i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token. `estimate_moderated_noise`
-gives each configuration a separate variance, shrunk towards a robust prior. `estimate_pooled_noise` assumes that all
+i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token. `estimate_moderated_variance`
+gives each configuration a separate variance, shrunk towards a robust prior. `estimate_pooled_variance` assumes that all
 variances are equal.
 """
 
@@ -41,7 +41,7 @@ class Variance(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Noise:
+class SeedVariance:
     """The variation of the final loss across seeds. The field names are JSON keys.
 
     Attributes:
@@ -68,7 +68,7 @@ class Noise:
     is_moderated: bool = False
 
     @classmethod
-    def from_sd(cls, sigma: float, df: float = math.inf) -> Noise:
+    def from_sd(cls, sigma: float, df: float = math.inf) -> SeedVariance:
         """Wrap an sd that was measured elsewhere and applies to every configuration."""
         return cls(sigma, df, sigma, df)
 
@@ -99,7 +99,7 @@ class Noise:
         return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(num_seeds)
 
 
-def select_finished_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
+def select_non_diverged_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
     """Select the configurations whose runs all have a finite loss."""
     return {name: dict(runs) for name, runs in losses.items() if runs and all(map(math.isfinite, runs.values()))}
 
@@ -120,8 +120,8 @@ def moderate(sample: Variance, prior: Variance) -> Variance:
     return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
 
 
-def estimate_moderated_noise(losses: Losses) -> Noise | None:
-    """Estimate the prior for the per-configuration variances of `Noise.variance`. Call this once per model size.
+def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
+    """Estimate the prior for the per-configuration variances of `SeedVariance.variance`. Call this once per model size.
 
     The prior is estimated from reference configurations. Among the configurations with several seeds, these are all
     configurations within `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of
@@ -133,7 +133,7 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
     Returns:
         None if no configuration has only finite losses, at least two of which differ.
     """
-    replicated = [runs for runs in select_finished_recipes(losses).values() if len(set(runs.values())) > 1]
+    replicated = [runs for runs in select_non_diverged_recipes(losses).values() if len(set(runs.values())) > 1]
     if not replicated:
         return None
     from scipy.special import chdtri
@@ -159,31 +159,33 @@ def estimate_moderated_noise(losses: Losses) -> Noise | None:
     return replace(noise, spread=math.sqrt(prior))
 
 
-def estimate_pooled_noise(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> Noise | None:
+def estimate_pooled_variance(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> SeedVariance | None:
     """Pool the variance of the configurations that have only finite losses and are within `near` nats of the best.
 
     Returns:
         None if none of them has two seeds.
     """
-    means = {name: fmean(runs.values()) for name, runs in select_finished_recipes(losses).items()}
+    means = {name: fmean(runs.values()) for name, runs in select_non_diverged_recipes(losses).items()}
     cutoff = min(means.values(), default=0.0) + near
     reference = [losses[name] for name, mean in means.items() if mean <= cutoff and len(losses[name]) > 1]
     return _fit_anova(reference) if reference else None
 
 
-def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN) -> Noise | None:
-    """Pool the variance like `estimate_pooled_noise`, from the (mean, sd, number of seeds) of each configuration."""
+def pool_reported_sds(
+    recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN
+) -> SeedVariance | None:
+    """Pool the variance like `estimate_pooled_variance`, from the (mean, sd, number of seeds) of each configuration."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:
         return None
     cutoff = min(replicated)[0] + near
     reference = [(sd, df) for mean, sd, df in replicated if mean <= cutoff]
     total_df = sum(df for _, df in reference)
-    noise = Noise.from_sd(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
+    noise = SeedVariance.from_sd(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
     return replace(noise, recipes=len(reference))
 
 
-def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> Noise:
+def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     """Fit the additive two-way ANOVA of configuration and seed, in memory linear in the number of runs N."""
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import connected_components
@@ -201,7 +203,7 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> Noise:
 
     y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
     within_squares, within_df = float(y @ y), len(y) - len(recipes)
-    noise = Noise.from_sd(math.sqrt(within_squares / within_df), within_df)
+    noise = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
     noise = replace(noise, recipes=len(recipes), is_uneven=_variances_differ(recipes))
 
     # Each connected set of configurations and seeds has one seed effect that is not identifiable.

@@ -12,7 +12,7 @@ from statistics import fmean, variance
 from typing import Any, Literal
 
 from llama_c4.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
-from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, Noise, Variance, moderate, sample_variance
+from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, SeedVariance, Variance, moderate, sample_variance
 
 DEFAULT_TIE_MARGIN = 0.005
 """Default equivalence margin (`--tie`), in nats per token: smaller loss differences are considered negligible."""
@@ -98,7 +98,7 @@ class Difference:
 
 
 def compare_means(
-    a: Runs, b: Runs, seed_variance: Noise | None = None, *, are_pairs: bool | None = None
+    a: Runs, b: Runs, seed_variance: SeedVariance | None = None, *, are_pairs: bool | None = None
 ) -> Difference | None:
     """Test the mean loss of configuration B minus the mean loss of configuration A.
 
@@ -134,7 +134,7 @@ def compare_means(
     return paired if is_correlated and paired.half_width() < unpaired.half_width() else unpaired
 
 
-def drop_identical_runs(runs: Runs, seed_variance: Noise | None) -> Runs:
+def drop_identical_runs(runs: Runs, seed_variance: SeedVariance | None) -> Runs:
     """Keep only one run if all seeds have the same loss and no standard deviation (sd) is given."""
     if len(set(runs.values())) > 1 or (seed_variance is not None and not seed_variance.is_moderated):
         return runs
@@ -147,7 +147,7 @@ def infer_rounding_step(losses: Iterable[float]) -> float:
     return 10.0 ** -next((digits for digits in range(12) if all(round(x, digits) == x for x in values)), 12)
 
 
-def _paired_test(a: Runs, b: Runs, seed_variance: Noise | None) -> Difference | None:
+def _paired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Difference | None:
     differences = [b[seed] - a[seed] for seed in a if seed in b]
     is_sd_given = seed_variance is not None and not seed_variance.is_moderated
     if len(differences) < (1 if is_sd_given else 2):
@@ -172,7 +172,7 @@ def _paired_test(a: Runs, b: Runs, seed_variance: Noise | None) -> Difference | 
     return Difference(fmean(differences), sd / math.sqrt(pairs), estimate.df, pairs, sd, estimate is not sample, test)
 
 
-def _unpaired_test(a: Runs, b: Runs, seed_variance: Noise | None) -> Difference | None:
+def _unpaired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Difference | None:
     small, large = sorted((a, b), key=len)
     small_var, large_var = sample_variance(small.values()), sample_variance(large.values())
     max_df = small_var.df + large_var.df

@@ -14,7 +14,7 @@ from typing import Any
 
 from llama_c4.stats.evaluation_variance import add_evaluation_noise
 from llama_c4.stats.multiple_comparisons import Contrast, order_by_mean
-from llama_c4.stats.seed_variance import Losses, Noise, estimate_moderated_noise, sample_variance
+from llama_c4.stats.seed_variance import Losses, SeedVariance, estimate_moderated_variance, sample_variance
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Verdict, compare_means, pairing_gain
 from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
 from llama_c4.studies.method_descriptions import describe_methods
@@ -39,7 +39,7 @@ class Comparison:
     study: LossTable
     ranking: Ranking
     finite: Losses
-    noise: Noise | None
+    noise: SeedVariance | None
     reference: str
     contrasts: Mapping[str, Contrast]
     tie: float
@@ -92,7 +92,7 @@ def compare(
     """
     losses, known_noise = study.prepare_samples(noise)
     ranking, finite_losses = rank_recipes(losses, known_noise=known_noise, paired=paired), drop_failed_runs(losses)
-    seed_variance = ranking.noise or estimate_moderated_noise(finite_losses)
+    seed_variance = ranking.noise or estimate_moderated_variance(finite_losses)
     if len(losses) == 2:
         reference, shared_noise, contrasts, untested = next(iter(losses)), known_noise, {}, list(finite_losses)
     else:

@@ -13,7 +13,14 @@ from typing import Any
 
 from llama_c4.stats.distributions import f_tail, t_tail
 from llama_c4.stats.multiple_comparisons import order_by_mean
-from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN, PRETEST_LEVEL, Losses, Noise, Variance, sample_variance
+from llama_c4.stats.seed_variance import (
+    NEAR_BEST_MARGIN,
+    PRETEST_LEVEL,
+    Losses,
+    SeedVariance,
+    Variance,
+    sample_variance,
+)
 from llama_c4.stats.t_tests import infer_rounding_step
 
 MAX_WARNINGS = 3
@@ -31,7 +38,7 @@ def format_seed(seed: Any) -> str:
     return str(getattr(seed, "seed", seed))
 
 
-def find_outliers(losses: Losses, seed_variance: Noise | None) -> dict[str, Any]:
+def find_outliers(losses: Losses, seed_variance: SeedVariance | None) -> dict[str, Any]:
     """Map each configuration that has an outlying run to the seed of that run, lowest mean first.
 
     The run furthest from each configuration's median is tested by its externally studentized residual, at
@@ -66,7 +73,7 @@ def find_outliers(losses: Losses, seed_variance: Noise | None) -> dict[str, Any]
     return outliers
 
 
-def check_losses(losses: Losses, seed_variance: Noise | None, *, is_mean: bool = False) -> list[str]:
+def check_losses(losses: Losses, seed_variance: SeedVariance | None, *, is_mean: bool = False) -> list[str]:
     """List the warnings about a set of losses.
 
     Args:
@@ -114,7 +121,7 @@ def _check_identical_losses(losses: Losses) -> Iterator[str]:
             )
 
 
-def _check_outliers(losses: Losses, seed_variance: Noise | None) -> Iterator[str]:
+def _check_outliers(losses: Losses, seed_variance: SeedVariance | None) -> Iterator[str]:
     for name, seed in find_outliers(losses, seed_variance).items():
         runs = losses[name]
         yield (
@@ -123,7 +130,7 @@ def _check_outliers(losses: Losses, seed_variance: Noise | None) -> Iterator[str
         )
 
 
-def _check_given_sd(losses: Losses, given: Noise | None) -> Iterator[str]:
+def _check_given_sd(losses: Losses, given: SeedVariance | None) -> Iterator[str]:
     if given is None or math.isfinite(given.spread_freedom):  # `--noise` has infinite degrees of freedom
         return
     for name, runs in losses.items():

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from llama_c4.config.formatting import format_count
 from llama_c4.stats.multiple_comparisons import Contrast
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 from llama_c4.stats.t_tests import Difference
 from llama_c4.studies.table_formats import Cell, Number, Table, format_p
 
@@ -77,7 +77,7 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
     return text
 
 
-def describe_noise(seed_variance: Noise, source: str = "") -> str:
+def describe_noise(seed_variance: SeedVariance, source: str = "") -> str:
     """Format the standard deviation across seeds and how it was estimated.
 
     `source` names the runs that it comes from, such as `of stage 20m`.

@@ -26,7 +26,12 @@ from llama_c4.results.labels import build_run_labels, find_differing_keys
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
 from llama_c4.stats.optimum_transfer import Transfer, fit_transfer
-from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise, pool_reported_sds, select_finished_recipes
+from llama_c4.stats.seed_variance import (
+    SeedVariance,
+    estimate_moderated_variance,
+    pool_reported_sds,
+    select_non_diverged_recipes,
+)
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.study import LossTable
@@ -62,7 +67,7 @@ class Optimum:
     label: str
     losses: LossesByValue
     scale: Scale
-    noise: Noise | None
+    noise: SeedVariance | None
     fit: OptimumFit | None
     off_axis: Mapping[float, Difference | None]
     runs: Sequence[RunSummary]
@@ -230,7 +235,7 @@ def estimate_optima_from_table(
     if not responses:
         keys = dict.fromkeys(re.findall(r"([^\s,=]+)=", " ".join(study.losses)))
         hint = f"Available settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
-        raise DataError(f"--over {key}: no two recipes of {study.source} differ only in this setting. {hint}")
+        raise DataError(f"--over {key}: {study.source} has no two recipes that differ only in this setting. {hint}")
     unused = [
         recipe for recipe in study.losses if recipe not in series_by_recipe or len(series_by_recipe[recipe].losses) < 2
     ]
@@ -294,7 +299,7 @@ def _estimate_all(
     for series in all_series:
         by_size.setdefault(series.size, []).append(series)
     seed_variances = {
-        size: Noise.from_sd(known_sd) if known_sd else _estimate_noise(group) for size, group in by_size.items()
+        size: SeedVariance.from_sd(known_sd) if known_sd else _estimate_noise(group) for size, group in by_size.items()
     }
     return [
         _estimate(key, series, seed_variances[series.size], equivalence_margin)
@@ -303,22 +308,22 @@ def _estimate_all(
     ]
 
 
-def _estimate_noise(group: Sequence[_Series]) -> Noise | None:
+def _estimate_noise(group: Sequence[_Series]) -> SeedVariance | None:
     """Estimate the variance from the runs or, for a table of means, from its reported standard deviations."""
     recipe_losses = [runs for series in group for runs in series.losses.values()]
     reported = pool_reported_sds(summary for series in group for summary in series.summaries if summary[1] > 0)
-    return reported or estimate_moderated_noise({str(index): runs for index, runs in enumerate(recipe_losses)})
+    return reported or estimate_moderated_variance({str(index): runs for index, runs in enumerate(recipe_losses)})
 
 
 def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
     warnings = []
     for optimum in responses:
         losses = {f"{optimum.label} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
-        warnings += check_losses(select_finished_recipes(losses), optimum.noise, is_mean=is_mean)
+        warnings += check_losses(select_non_diverged_recipes(losses), optimum.noise, is_mean=is_mean)
     return list(dict.fromkeys(warnings))
 
 
-def _estimate(key: str, series: _Series, seed_variance: Noise | None, equivalence_margin: float) -> Optimum:
+def _estimate(key: str, series: _Series, seed_variance: SeedVariance | None, equivalence_margin: float) -> Optimum:
     losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
     fit = fit_optimum(
         {value: runs for value, runs in losses.items() if value in scale},

@@ -16,7 +16,7 @@ from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
 from llama_c4.stats.optimum_fit import LACK_OF_FIT, Bounds
 from llama_c4.stats.optimum_transfer import POWER_LAW_SD, Transfer
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 from llama_c4.stats.t_tests import Difference
 from llama_c4.studies.optima import Optima, Optimum, suggest_next_sweep
 from llama_c4.studies.table_formats import Cell, Number, Table, format_p
@@ -153,7 +153,7 @@ def _describe_transfer(transfer: Transfer, equivalence_margin: float) -> list[tu
     ]
 
 
-def _format_noise(noise: Noise | None) -> str:
+def _format_noise(noise: SeedVariance | None) -> str:
     if noise is None:
         return "unknown at this model size, so there is no CI; add seeds or pass --noise"
     return f"{noise.spread:.4f} ({'given' if math.isinf(noise.freedom) else f'df = {noise.spread_freedom:g}'})"
@@ -206,7 +206,7 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     }
 
 
-def _noise_to_json(seed_variance: Noise | None) -> dict[str, Any] | None:
+def _noise_to_json(seed_variance: SeedVariance | None) -> dict[str, Any] | None:
     return (
         None
         if seed_variance is None

@@ -21,9 +21,9 @@ from llama_c4.stats.multiple_comparisons import Contrast, compute_selection_bias
 from llama_c4.stats.seed_variance import (
     NEAR_BEST_MARGIN,
     Losses,
-    Noise,
-    estimate_moderated_noise,
-    select_finished_recipes,
+    SeedVariance,
+    estimate_moderated_variance,
+    select_non_diverged_recipes,
 )
 from llama_c4.stats.t_tests import (
     DEFAULT_TIE_MARGIN,
@@ -90,7 +90,7 @@ class Ranking:
 
     entries: Sequence[RankingEntry]
     losses: Losses
-    noise: Noise | None
+    noise: SeedVariance | None
     noise_source: str = ""
     is_pair: bool = False
     paired: bool | None = None
@@ -132,9 +132,9 @@ class Ranking:
 
 def rank_recipes(
     losses: Losses,
-    fallback_noise: tuple[Noise, str] | None = None,
+    fallback_noise: tuple[SeedVariance, str] | None = None,
     *,
-    known_noise: Noise | None = None,
+    known_noise: SeedVariance | None = None,
     paired: bool | None = None,
 ) -> Ranking:
     """Rank configurations by mean loss.
@@ -148,11 +148,11 @@ def rank_recipes(
     Raises:
         DataError: Paired tests were requested without shared seeds.
     """
-    finite_losses, names = select_finished_recipes(losses), order_by_mean(losses)
+    finite_losses, names = select_non_diverged_recipes(losses), order_by_mean(losses)
     if paired:
         for name in names[1:]:
             check_pairs(finite_losses, names[0], name)
-    noise, noise_source = known_noise or estimate_moderated_noise(finite_losses), ""
+    noise, noise_source = known_noise or estimate_moderated_variance(finite_losses), ""
     if noise is None and fallback_noise is not None:
         noise, noise_source = fallback_noise
     means = {name: fmean(finite_losses[name].values()) for name in names}
@@ -262,7 +262,7 @@ def advise_on_contender(ranking: Ranking) -> str:
     )
 
 
-def format_seed_variance(noise: Noise, source: str = "") -> str:
+def format_seed_variance(noise: SeedVariance, source: str = "") -> str:
     """State the standard deviation across seeds and its origin."""
     return f"The sd across seeds is {describe_noise(noise, source and f'of {source}')}."
 

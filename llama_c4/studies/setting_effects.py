@@ -23,7 +23,7 @@ from llama_c4.results.labels import (
     label_sort_key,
 )
 from llama_c4.results.run_summary import RunSummary
-from llama_c4.stats.seed_variance import Losses, Noise
+from llama_c4.stats.seed_variance import Losses, SeedVariance
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.ranking import Ranking, RankingEntry, rank_recipes
@@ -88,7 +88,7 @@ class Study:
 
     name: str
     runs: tuple[RunSummary, ...]
-    fallback_noise: tuple[Noise, str] | None = None
+    fallback_noise: tuple[SeedVariance, str] | None = None
     table: LossTable | None = None
     sd: float | None = None
     paired: bool | None = None

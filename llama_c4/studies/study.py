@@ -24,7 +24,7 @@ from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import RecipeRuns, find_recipes_near, get_final_loss, group_by_recipe
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
-from llama_c4.stats.seed_variance import Losses, Noise, estimate_moderated_noise
+from llama_c4.stats.seed_variance import Losses, SeedVariance, estimate_moderated_variance
 
 _DATA_ORDER_KEYS = (
     *("data.loader", "data.shuffle_group_size", "data.buffer_size_mib", "data.passes", "data.fixed_tokens"),
@@ -68,13 +68,13 @@ class LossTable:
     pairing: str = ""
     evaluation_noise: EvaluationNoise | None = None
     unpaired_reason: str = ""
-    noise: Noise | None = None
+    noise: SeedVariance | None = None
     noise_source: str = ""
     is_mean: bool = False
     warnings: list[str] = field(default_factory=list)
     reported_sds: Mapping[str, float] = field(default_factory=dict)
 
-    def prepare_samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
+    def prepare_samples(self, sd: float | None) -> tuple[Losses, SeedVariance | None]:
         """Return the losses to test and a variance estimate. The estimate is None if it should come from the losses.
 
         Unpaired t-tests depend only on each configuration's mean, sd and number of runs. If a table of means gives all
@@ -87,7 +87,7 @@ class LossTable:
             DataError: The table has means and no positive sd.
         """
         if sd is not None:
-            return self.losses, Noise.from_sd(sd)
+            return self.losses, SeedVariance.from_sd(sd)
         if not self.is_mean:
             return self.losses, self.noise
         replicated = {name: runs for name, runs in self.losses.items() if len(runs) > 1}
@@ -149,7 +149,7 @@ def read_final_losses(paths: Sequence[Path]) -> LossTable:
     return replace(table, noise=_estimate_noise_from_siblings(paths, runs), noise_source="in the same folder")
 
 
-def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
+def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSummary]) -> SeedVariance | None:
     """Estimate the variance from sibling run folders whose losses are near the best of `runs`."""
     folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
     siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
@@ -158,7 +158,7 @@ def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSumma
         (loss for run in runs if (loss := get_final_loss(run)) is not None and math.isfinite(loss)), default=None
     )
     nearby_recipes = [] if best is None else find_recipes_near(best, [runs[0], *sibling_runs])
-    return estimate_moderated_noise({recipe.label: recipe.losses for recipe in nearby_recipes})
+    return estimate_moderated_variance({recipe.label: recipe.losses for recipe in nearby_recipes})
 
 
 def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:

@@ -293,3 +293,13 @@ def test_short_training_reduces_the_loss(name: str) -> None:
         engine.accumulate(TinyStream().batch(0, 4), update_at(t, 4))
         losses.append(float(engine.apply(optim.lr, update_at(t, 4)).loss))
     assert losses[-1] < losses[0] - 0.02
+
+
+@pytest.mark.parametrize(
+    ("name", "stored"),
+    [("adamw", "AdamW"), ("accum_adamw", "AccumAdamW"), ("sgd", "Descent"), ("muon", "MatrixOptimizer")],
+)
+def test_optimizer_class_keeps_the_name_that_checkpoints_store(name, stored):
+    model = tiny_llama()
+    optimizer = build_optimizer(optim_config(name), model, kernel="auto")
+    assert build_named_optimizer_state(optimizer, model)["name"] == stored

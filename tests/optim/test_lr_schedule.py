@@ -15,7 +15,7 @@ from llama_c4.optim.lr_schedule import (
     build_lr_function,
     build_schedule,
     build_worker_lrs,
-    last_extensible_target,
+    max_tokens_for_extension,
 )
 from llama_c4.run.estimate import build_run_plan
 from tests.tiny_packed import update_at
@@ -188,7 +188,7 @@ def test_every_configured_schedule_has_a_builder() -> None:
 
 def test_last_extensible_target_is_where_the_budget_starts_to_matter() -> None:
     def last(config: Any) -> int | None:
-        return last_extensible_target(config, batch_tokens=B, total_targets=1000 * B)
+        return max_tokens_for_extension(config, batch_tokens=B, total_targets=1000 * B)
 
     assert last(constant()) == 8000 and last(wsd()) == 7200 and last(wsd(0)) == 8000
     assert last(cosine()) is None and last(linear()) is None and last(constant(warmup_fraction=0.1)) is None

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from llama_c4.stats.multiple_comparisons import contrast_with_best
-from llama_c4.stats.seed_variance import estimate_moderated_noise
+from llama_c4.stats.seed_variance import estimate_moderated_variance
 from llama_c4.stats.t_tests import compare_means
 
 pytestmark = pytest.mark.slow
@@ -91,7 +91,7 @@ STATED_LIMITS = {"3 × 3, one with 7 times the sd": 0.07, "2 rates × 3 nearly i
 def test_family_wise_error(residuals, design):
     seeds, truth = SWEEPS[design]
     studies = simulate(residuals, SWEEP_STUDIES, seeds, **truth)
-    tables = (contrast_with_best(study, estimate_moderated_noise(study)) for study in studies)
+    tables = (contrast_with_best(study, estimate_moderated_variance(study)) for study in studies)
     rate = np.mean([any(contrast.p < 0.05 for contrast in table.values()) for table in tables])
     print(f"\n| {design} | {rate:.1%} |")
     assert rate <= with_simulation_error(STATED_LIMITS.get(design, 0.05), SWEEP_STUDIES)

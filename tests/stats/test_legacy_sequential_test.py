@@ -11,7 +11,7 @@ from llama_c4.stats.legacy_sequential_test import (
     family_wise_error_rate,
     find_final_threshold,
 )
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 
 NOISE = 0.0035
 GAINS = (0.005, 0.0075, 0.010, 0.0125)
@@ -87,7 +87,9 @@ def simulate_changing_baseline(random, streams, runs, freedom, every):
     freedom, has_false_positive, earlier_rules = given_df or runs - 1, np.zeros(streams, bool), []
     while (num_tested := sum(changes for _, changes in earlier_rules)) < 100:
         risk = 0.05 - sum(rule.risk_spent(changes) for rule, changes in earlier_rules)
-        rule = LegacyRule.plan(0, runs, Noise.from_sd(1, freedom), most_runs=4, changes=100 - num_tested, risk=risk)
+        rule = LegacyRule.plan(
+            0, runs, SeedVariance.from_sd(1, freedom), most_runs=4, changes=100 - num_tested, risk=risk
+        )
         changes = min(every, 100 - num_tested)
         x = random.standard_normal((streams, changes - 1, 4))
         gains = [mean[:, None] - x[..., :n].mean(-1) for n in (1, 2, 4)]
@@ -124,7 +126,7 @@ def test_a_change_is_judged_after_one_two_and_four_runs():
 
 
 def test_more_runs_per_change_detect_smaller_gains():
-    noise = Noise.from_sd(NOISE, 60)
+    noise = SeedVariance.from_sd(NOISE, 60)
     default, larger = (LegacyRule.plan(3, 16, noise, most_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
     assert default.half_power_gain == pytest.approx(0.0067, abs=2e-4)
     assert larger.half_power_gain < 0.005 and larger.judge([2.9] * 3).missing_runs == 3

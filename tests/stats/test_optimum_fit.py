@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from llama_c4.stats.optimum_fit import fit_optimum, fit_polynomial
-from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise
+from llama_c4.stats.seed_variance import SeedVariance, estimate_moderated_variance
 from tests.stats.real_losses import load_curves, resample, simulation_error
 
 SPREAD = 0.00354
-NOISE = Noise.from_sd(SPREAD)
+NOISE = SeedVariance.from_sd(SPREAD)
 
 
 def _cells(values, means, seeds=3):
@@ -58,7 +58,7 @@ def test_published_grids_without_an_optimum():
 @pytest.mark.parametrize("grid", [(0.001, 0.002, 0.004), (0.001, 0.0014, 0.002, 0.0028, 0.004, 0.0056)])
 def test_an_exact_parabola_returns_its_vertex(grid):
     means = [3 + 0.03 * math.log(value / 0.0021) ** 2 for value in grid]
-    fit = fit_optimum(_cells(grid, means), Noise.from_sd(1e-5))
+    fit = fit_optimum(_cells(grid, means), SeedVariance.from_sd(1e-5))
     assert fit.minimum.optimum == pytest.approx(0.0021, rel=0.001)
     low, high = fit.minimum.plateau
     ratio = math.exp(math.sqrt(0.005 / 0.03))
@@ -97,7 +97,7 @@ def test_one_value_or_equal_losses_give_no_fit():
     single = fit_optimum({0.004: {1: 3.0}}, None)
     assert (single.best, single.interval, single.minimum) == (0.004, (None, None), None)
     assert single.values_outside == (0.001, 0.002, 0.008, 0.016)
-    assert fit_optimum(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), Noise.from_sd(0)).minimum is None
+    assert fit_optimum(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), SeedVariance.from_sd(0)).minimum is None
     equal = fit_optimum(_cells((0.001, 0.002, 0.004), (3.0, 3.0, 3.0)), NOISE)
     assert (equal.interval, equal.minimum) == ((None, None), None)
 
@@ -141,7 +141,7 @@ def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
             rates[index]: dict(enumerate(means[index] + errors[index, : rng.integers(2, 6) if is_uneven else 3]))
             for index in range(0, len(rates), stride)
         }
-        result = fit_optimum(cells, estimate_moderated_noise(cells))
+        result = fit_optimum(cells, estimate_moderated_variance(cells))
         low, high = result.interval
         (fits if result.minimum else brackets).append((low or 0) <= optimum <= (high or math.inf))
     return fits, brackets

@@ -8,7 +8,7 @@ import pytest
 
 from llama_c4.stats.optimum_fit import fit_optimum
 from llama_c4.stats.optimum_transfer import fit_transfer
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 
 SIZES = (20_000_000, 50_000_000, 90_000_000)
 GRID = [0.004 * 2 ** (step / 2) for step in range(-4, 4)]
@@ -24,7 +24,7 @@ def fit_minima(slope, sizes=SIZES, random=None):
             value: dict(enumerate((3 + 0.03 * x**2 + seed_errors).tolist()))
             for value, x, seed_errors in zip(GRID, u, errors, strict=True)
         }
-        minima[size] = fit_optimum(cells, Noise.from_sd(NOISE)).minimum
+        minima[size] = fit_optimum(cells, SeedVariance.from_sd(NOISE)).minimum
     return minima
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from llama_c4.stats.race import Race, compute_h2
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 
 SIGMA, LOOKS, CARRY = 0.00354, (3, 5, 8), 4
 HARDEST = [0, 0, 0.005, 0.005, 0.005, 0.005]
@@ -17,7 +17,7 @@ def test_worked_values():
     h2 = compute_h2(6, 2, df=10, risk=0.05)
     assert h2 == pytest.approx(14.0225, abs=1e-4) and h2 / 20 == pytest.approx(0.701124, abs=1e-6)
     losses = {name: {1: 3.0, 2: 3.0} for name in "abcdef"}
-    race = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=Noise.from_sd(SIGMA, 10))
+    race = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=SeedVariance.from_sd(SIGMA, 10))
     assert [race.pooled_margin(seeds) for seeds in LOOKS] == pytest.approx([0.00921, 0.00453, 0.00189], abs=1e-5)
     assert race.pooled_margin(15) == 0 < race.pooled_margin(14)
     assert compute_h2(6, 2, math.inf, 0.05) == pytest.approx(compute_h2(6, 2, 1e7, 0.05), rel=1e-5)
@@ -26,7 +26,7 @@ def test_worked_values():
 def test_recipe_is_eliminated_once_top_others_beat_it():
     means = {"best": 3.0, "second": 3.001, "third": 3.02, "last": 3.1}
     losses = {name: {1: mean, 2: mean + 0.001, 3: mean - 0.001} for name, mean in means.items()}
-    noise = Noise.from_sd(0.003, 100)
+    noise = SeedVariance.from_sd(0.003, 100)
     out = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=noise).eliminate(losses)
     assert {name: elimination.by for name, elimination in out.items()} == {
         "third": ("best", "second"),
@@ -40,7 +40,7 @@ def test_recipe_is_eliminated_once_top_others_beat_it():
 def test_noisier_pair_needs_a_larger_margin():
     steady = {name: {1: 3.0, 2: 3.001, 3: 2.999} for name in "abc"}
     losses = steady | {"wild": {1: 3.03, 2: 3.08, 3: 2.98}}
-    assert Race.begin(losses, top=1, tie=0.005, risk=0.05, noise=Noise.from_sd(0.001)).eliminate(losses) == {}
+    assert Race.begin(losses, top=1, tie=0.005, risk=0.05, noise=SeedVariance.from_sd(0.001)).eliminate(losses) == {}
 
 
 def simulate_campaigns(truth, *, campaigns, sigma=SIGMA, correlation=0.0):

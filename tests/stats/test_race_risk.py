@@ -5,7 +5,7 @@ import pytest
 
 from llama_c4.stats.race import Race
 from llama_c4.stats.race_risk import estimate_risk
-from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.seed_variance import SeedVariance
 from tests.stats.real_losses import resample, simulation_error
 
 SEEDS, RACES = (3, 5, 8), 400
@@ -13,7 +13,7 @@ SEEDS, RACES = (3, 5, 8), 400
 
 def estimate(recipes, sd, seeds=SEEDS, carry=4):
     return estimate_risk(
-        recipes, seeds, Noise.from_sd(sd, 2 * (recipes - 1)), top=2, carry=carry, tie=0.005, target=0.05
+        recipes, seeds, SeedVariance.from_sd(sd, 2 * (recipes - 1)), top=2, carry=carry, tie=0.005, target=0.05
     )
 
 

@@ -14,7 +14,7 @@ from llama_c4.stats.multiple_comparisons import (
     order_by_mean,
     select_best_subset,
 )
-from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise, estimate_pooled_noise
+from llama_c4.stats.seed_variance import SeedVariance, estimate_moderated_variance, estimate_pooled_variance
 from llama_c4.stats.t_tests import Difference, compare_means, pairing_gain
 from tests.stats.published import COSINE, WSD
 
@@ -35,11 +35,11 @@ def test_paired_test_matches_worked_values():
 
 def test_required_seeds():
     estimated, known = (
-        compare_means({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, Noise.from_sd(0.0035))
+        compare_means({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, SeedVariance.from_sd(0.0035))
     )
     assert known.required_seeds(0.005) == math.ceil((2.8016 * 0.0035 * 2**0.5 / 0.005) ** 2) == 8
     assert estimated.required_seeds(1) == 2 and estimated.required_seeds(1e-9) > 1e12
-    rough = compare_means({1: 3.0}, {1: 3.1}, Noise.from_sd(0.0035, 2))  # more seeds also add df
+    rough = compare_means({1: 3.0}, {1: 3.1}, SeedVariance.from_sd(0.0035, 2))  # more seeds also add df
     assert known.required_seeds(0.001) < rough.required_seeds(0.001) < known.required_seeds(0.001) + 3
 
 
@@ -50,7 +50,7 @@ def test_insignificant_difference_is_inconclusive_not_equivalent():
 
 
 def test_p_values_of_the_published_sweeps():
-    noise = estimate_pooled_noise(COSINE, near=1)
+    noise = estimate_pooled_variance(COSINE, near=1)
 
     def p(a, b):
         return compare_means(COSINE[a], COSINE[b], noise, are_pairs=False).p
@@ -76,7 +76,7 @@ def test_identical_runs_have_zero_difference():
 def test_single_runs_need_an_external_variance():
     assert compare_means({1: 3.0}, {1: 3.1}) is None
     assert compare_means({1: 3.0}, {2: 3.1}) is None
-    diff = compare_means({1: 3.0}, {1: 3.1}, Noise.from_sd(0.0035, 18))
+    diff = compare_means({1: 3.0}, {1: 3.1}, SeedVariance.from_sd(0.0035, 18))
     assert diff.is_borrowed and diff.interval()[0] == pytest.approx(0.1 - t_quantile(0.975, 18) * 0.0035 * 2**0.5)
 
 
@@ -116,7 +116,7 @@ def test_selection_bias():
 
 def test_best_subset_selection():
     at_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
-    assert select_best_subset(at_80, estimate_pooled_noise(COSINE, near=1)) == ["sync 80", "4 workers 80"]
+    assert select_best_subset(at_80, estimate_pooled_variance(COSINE, near=1)) == ["sync 80", "4 workers 80"]
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_simultaneous_intervals_cover_the_true_differences():
     for _ in range(400):
         drawn = truth[:, None] + random.normal(0, 0.004, 3) + random.normal(0, 0.002, (6, 3))
         losses = {str(i): dict(enumerate(row.tolist())) for i, row in enumerate(drawn)}
-        noise, gaps = estimate_moderated_noise(losses), truth - truth[int(order_by_mean(losses)[0])]
+        noise, gaps = estimate_moderated_variance(losses), truth - truth[int(order_by_mean(losses)[0])]
         intervals = {int(name): contrast.interval for name, contrast in contrast_with_best(losses, noise).items()}
         kept.append("0" in select_best_subset(losses, noise))
         covered.append(all(low <= gaps[index] <= high for index, (low, high) in intervals.items()))
@@ -144,7 +144,7 @@ def test_two_seed_intervals_cover_with_or_without_a_seed_effect(recipes):
             seed_effects = random.normal(0, share**0.5, 2)
             drawn = seed_effects + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
             losses = {str(i): dict(enumerate((0.003 * row).tolist())) for i, row in enumerate(drawn)}
-            low, high = compare_means(losses["0"], losses["1"], estimate_moderated_noise(losses)).interval()
+            low, high = compare_means(losses["0"], losses["1"], estimate_moderated_variance(losses)).interval()
             covered += low <= 0 <= high
         assert covered / studies >= 0.93  # two standard errors below 95%
 
@@ -176,7 +176,7 @@ def test_a_clear_seed_effect_keeps_the_pairing_of_unequal_seed_sets():
 
 def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
     pairs = [
-        compare_means(runs["sync 80"], runs["8 workers 80"], estimate_moderated_noise(runs)).pairs
+        compare_means(runs["sync 80"], runs["8 workers 80"], estimate_moderated_variance(runs)).pairs
         for runs in (WSD, COSINE)
     ]
     assert pairs == [3, 0]

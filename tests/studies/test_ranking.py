@@ -11,7 +11,7 @@ import pytest
 from llama_c4.report.seed_table import render_seed_table
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import scan
-from llama_c4.stats.seed_variance import estimate_pooled_noise
+from llama_c4.stats.seed_variance import estimate_pooled_variance
 from llama_c4.studies.ranking import (
     format_gap_to_best,
     format_loss_with_ci,
@@ -45,7 +45,7 @@ def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
 
 
 def test_borrowed_noise_is_marked() -> None:
-    noise = estimate_pooled_noise(COSINE, near=1)
+    noise = estimate_pooled_variance(COSINE, near=1)
     assert noise is not None
     ranking = rank_recipes(ONE_SEED, (noise, "stage 20m"))
     assert ranking.contenders == ["4 workers 80", "8 workers 80"]

@@ -47,8 +47,8 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
             `c4-validation.*-of-*.json.gz` are used, sorted by shard number. A glob selects the training files, in
             natural sort order.
         validation_files: The validation files; None looks for them in the folder of the training files.
-        legacy: Train on files that are named as held-out data, as older llama_c4 versions did, instead of skipping
-            them.
+        legacy: Keep files whose names suggest a validation or test split in the training split, as older llama_c4
+            versions did.
     Raises:
         DataError: A split has no files, two files have the same shard number, or a file cannot be read.
     """

@@ -28,8 +28,8 @@ from llama_c4.data.tokenization.text_pieces import (
     MAX_PIECE_LENGTH,
     PIECE_LENGTH,
     ForcedPiece,
-    cut,
     find_boundary_pattern,
+    split_at_boundaries,
 )
 from llama_c4.data.tokenization.tokenizer_json import MAX_VOCAB_SIZE, Settings, format_unreadable_error
 from llama_c4.data.tokenization.word_encoder import WordEncoder, WordRule, build_word_rule
@@ -151,7 +151,9 @@ class DocumentEncoder:
         """Return the pieces of a long document, decoded lazily, and the function that encodes them."""
         if self._word_encoder is not None and self._word_encoder.can_encode(decode_chunks(text)):
             return self._word_encoder.pieces(decode_chunks(text)), self._word_encoder.encode_pieces
-        return cut(decode_chunks(text), self._settings.boundary, PIECE_LENGTH), self._encode_with_library
+        return split_at_boundaries(
+            decode_chunks(text), self._settings.boundary, PIECE_LENGTH
+        ), self._encode_with_library
 
     def _encode_in_pieces(self, texts: Sequence[str]) -> list[bytes]:
         """Encode with the library, cutting long texts because it needs about 125 times the input size in memory."""
@@ -163,7 +165,7 @@ class DocumentEncoder:
         ]
 
     def _cut_text(self, text: str) -> Iterator[str]:
-        return cut([text], self._settings.boundary, PIECE_LENGTH)
+        return split_at_boundaries([text], self._settings.boundary, PIECE_LENGTH)
 
     def _encode_with_library(self, texts: Sequence[str]) -> list[bytes]:
         return [_as_uint16(np.array(ids, np.uint32)).tobytes() for ids in self._encode(self._library, texts)]

@@ -37,7 +37,7 @@ class ForcedPiece(str):
     """A piece that does not end at a safe boundary."""
 
 
-def cut(chunks: Iterable[str], boundary: re.Pattern[str] | None, length: int) -> Iterator[str]:
+def split_at_boundaries(chunks: Iterable[str], boundary: re.Pattern[str] | None, length: int) -> Iterator[str]:
     """Cut a text at the first boundary after every `length` characters.
 
     A piece that would exceed `MAX_PIECE_LENGTH` is cut into `ForcedPiece`s, before a space where possible.

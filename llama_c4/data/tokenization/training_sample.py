@@ -11,7 +11,7 @@ from contextlib import closing
 
 from llama_c4.data.sources.documents import Document
 from llama_c4.data.sources.utf8 import decode_chunks
-from llama_c4.data.tokenization.text_pieces import WHITESPACE, cut
+from llama_c4.data.tokenization.text_pieces import WHITESPACE, split_at_boundaries
 
 SAMPLE_BYTES = 100_000_000
 LONG_DOCUMENT_BYTES = 1 << 23
@@ -34,7 +34,7 @@ def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, N
     remaining_bytes, words, word_bytes = SAMPLE_BYTES, set[str](), 0
     with closing(documents):
         for text, _ in documents:
-            for piece in cut(decode_chunks(text), _BOUNDARY_PATTERN, _PIECE_LENGTH):
+            for piece in split_at_boundaries(decode_chunks(text), _BOUNDARY_PATTERN, _PIECE_LENGTH):
                 if len(text) <= LONG_DOCUMENT_BYTES:
                     remaining_bytes -= len(piece.encode())
                     yield piece

@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from llama_c4.data.tokenization.text_pieces import WHITESPACE, cut
+from llama_c4.data.tokenization.text_pieces import WHITESPACE, split_at_boundaries
 from llama_c4.data.tokenization.tokenizer_json import (
     BYTE_ALPHABET,
     detect_model_type,
@@ -123,7 +123,7 @@ class WordEncoder:
         rest = iter(chunks)
         first = self._normalize(next(rest, ""))
         normalized = itertools.chain([first], (chunk.replace(" ", self._rule.space) for chunk in rest))
-        return cut(normalized, self._boundary, PIECE_LENGTH)
+        return split_at_boundaries(normalized, self._boundary, PIECE_LENGTH)
 
     def encode_pieces(self, pieces: list[str]) -> list[bytes]:
         """Encode normalized pieces as uint16 bytes."""

@@ -23,7 +23,7 @@ from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, read_run, scan
 from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
-from llama_c4.stats.seed_variance import Noise, estimate_pooled_noise
+from llama_c4.stats.seed_variance import SeedVariance, estimate_pooled_variance
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
 from llama_c4.studies.trials.history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
 from llama_c4.studies.trials.output import (
@@ -225,14 +225,15 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
     if len(history.changes) >= MAX_CHANGES:
         file = folder / HISTORY_FILE
         raise DataError(
-            f"{file}: {MAX_CHANGES} changes were tested, the most that the error rate covers. Compare the kept changes "
-            "with the first baseline, both on new seeds. Then move the file away to start a new history."
+            f"{file}: this history has reached its limit of {MAX_CHANGES} changes; more would exceed the guaranteed "
+            "false-positive rate. Train the first baseline and the recipe with all kept changes on new seeds, and "
+            "compare them. Then move the file away to start a new history."
         )
     latest = history.against[-1] if history.against else None
     if latest and set(latest.runs) == set(ids) and _Options.from_record(latest) == options:
         return len(history.against) - 1
     if options.noise:
-        seed_variance: Noise | None = Noise.from_sd(options.noise, options.freedom or math.inf)
+        seed_variance: SeedVariance | None = SeedVariance.from_sd(options.noise, options.freedom or math.inf)
     else:  # the confirmation test allows unequal variances, so it must not pool the variance over other configs
         seed_variance = (
             _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, variant)
@@ -248,7 +249,7 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
 
     def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> LegacyRule | SequentialRule:
         if is_legacy_history:
-            noise_estimate = Noise.from_sd(seed_variance.spread, df)
+            noise_estimate = SeedVariance.from_sd(seed_variance.spread, df)
             return LegacyRule.plan(
                 fmean(losses.values()), len(losses), noise_estimate, most_runs=runs, changes=changes, risk=risk
             )
@@ -269,13 +270,15 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
     return len(history.against) - 1
 
 
-def _estimate_baseline_noise(base: _Recipe) -> Noise | None:
+def _estimate_baseline_noise(base: _Recipe) -> SeedVariance | None:
     return (
-        Noise.from_sd(stdev(base.finite_losses), len(base.finite_losses) - 1) if len(base.finite_losses) > 1 else None
+        SeedVariance.from_sd(stdev(base.finite_losses), len(base.finite_losses) - 1)
+        if len(base.finite_losses) > 1
+        else None
     )
 
 
-def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> Noise | None:
+def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> SeedVariance | None:
     """Pool the variance over the baseline and the other configurations in its parent folder that have a similar loss.
 
     Changes that were not kept are excluded. They got more runs only if their first loss was low, and that selection
@@ -291,7 +294,7 @@ def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Re
     }
     baseline_variance, pooled_variance = (
         _estimate_baseline_noise(base),
-        estimate_pooled_noise(nearby_losses, near=math.inf) if nearby_losses else None,
+        estimate_pooled_variance(nearby_losses, near=math.inf) if nearby_losses else None,
     )
     return (
         baseline_variance

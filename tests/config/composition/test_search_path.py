@@ -11,7 +11,7 @@ import pytest
 
 import llama_c4
 from llama_c4.campaign.candidates import compose_candidates
-from llama_c4.campaign.definition import open_definition
+from llama_c4.campaign.definition import find_and_load_definition
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
@@ -122,11 +122,11 @@ def test_sweep_launcher_comes_from_a_file_unless_overridden(folder: Path) -> Non
 def test_campaign_in_a_config_dir_is_found_by_name_and_uses_its_choices(folder: Path) -> None:
     text = "name: mine\nseeds: [1]\noverrides: [experiment=mine]\nstages:\n  only:\n    axes: {optim.lr: [0.1, 0.2]}\n"
     (folder / "two_rates.yaml").write_text(text)
-    definition = open_definition(Path("two_rates"), ["--config-dir=my conf"])
+    definition = find_and_load_definition(Path("two_rates"), ["--config-dir=my conf"])
     runs = compose_candidates(definition, folder.parent / "out")["only"]
     assert [(run.config.data.name, run.config.optim.lr) for run in runs] == [("markov", 0.1), ("markov", 0.2)]
     with pytest.raises(ConfigError, match=r"three_rates.*campaign_demo.*two_rates"):
-        open_definition(Path("three_rates"), ["--config-dir=my conf"])
+        find_and_load_definition(Path("three_rates"), ["--config-dir=my conf"])
     with pytest.raises(ConfigError, match=r"llama-c4 campaign two_rates --config-dir '.*my conf' hydra/launcher="):
         plan_sweep(["--config-dir=my conf", "sweep=two_rates"])
 
@@ -170,7 +170,7 @@ def test_pasted_no_break_space_is_named(folder: Path) -> None:
             compose_config(["--config-dir=my conf", "experiment=mine"])
     (folder / "mine.yaml").write_text("name: a\nseeds\u00a0: [1]\n")
     with pytest.raises(ConfigError, match=r"seeds<NO-BREAK SPACE>.* seeds"):
-        open_definition(folder / "mine.yaml")
+        find_and_load_definition(folder / "mine.yaml")
 
 
 def test_the_search_path_may_name_the_built_in_packages(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from llama_c4.campaign.definition import open_definition
+from llama_c4.campaign.definition import find_and_load_definition
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import expand_sweep
 
@@ -29,7 +29,7 @@ def test_an_oversized_campaign_is_rejected(tmp_path):
     stages = {"a": {"axes": {key: list(range(1000)) for key in KEYS}, "promote": {"top": 1}}, "b": {}}
     (tmp_path / "large.yaml").write_text(json.dumps({"name": "large", "seeds": [1, 2], "stages": stages}))
     with pytest.raises(ConfigError, match=f"stages.a.*LLAMA_C4_MAX_JOBS={2 * 10**12}"):
-        open_definition(tmp_path / "large.yaml")
+        find_and_load_definition(tmp_path / "large.yaml")
 
 
 def test_the_limit_can_be_raised(monkeypatch):
