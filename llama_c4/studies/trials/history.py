@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+from pydantic import BeforeValidator, TypeAdapter, ValidationError, with_config
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json, write_json
@@ -20,6 +22,11 @@ from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES
 from llama_c4.stats.sequential_test import SequentialRule
 
 HISTORY_FILE = "trials.json"
+
+
+def _restore_infinity(rule: Any) -> Any:
+    """Convert a stored rule's `"freedom": null` to infinite degrees of freedom, which JSON cannot represent."""
+    return rule | {"freedom": math.inf} if isinstance(rule, dict) and rule.get("freedom", 0) is None else rule
 
 
 @dataclass(frozen=True)
@@ -39,7 +46,7 @@ class BaselineRecord:
     baseline: str
     runs: list[str]
     asked: list[float | None]
-    rule: LegacyRule | SequentialRule
+    rule: Annotated[LegacyRule | SequentialRule, BeforeValidator(_restore_infinity)]
     limits: list[float]
 
 
@@ -59,12 +66,13 @@ class ChangeRecord:
     verdict: Verdict
 
 
+@with_config({"extra": "forbid"})  # also distinguishes the two rule types by their fields
 @dataclass
 class TrialHistory:
     """All baselines (`against`) and changes that were tested in one folder."""
 
-    against: list[BaselineRecord] = field(default_factory=list)
-    changes: list[ChangeRecord] = field(default_factory=list)
+    against: list[BaselineRecord]
+    changes: list[ChangeRecord]
 
     def find(self, baseline_run_ids: set[str], change_run_ids: set[str]) -> ChangeRecord | None:
         """Find the record of a change by its run ids and its baseline's. Runs added since then are allowed."""
@@ -93,7 +101,7 @@ def open_history(folder: Path) -> Iterator[TrialHistory]:
     """
     with _wait_for_lock(folder):
         path = folder / HISTORY_FILE
-        history = _read_history(path) if path.exists() else TrialHistory()
+        history = _read_history(path) if path.exists() else TrialHistory(against=[], changes=[])
         original = _history_to_json(history)
         yield history
         if (updated := _history_to_json(history)) != original:
@@ -117,14 +125,11 @@ def _history_to_json(history: TrialHistory) -> dict[str, Any]:
 
 
 def _read_history(path: Path) -> TrialHistory:
-    record = read_json(path)
     try:
-        baselines = [BaselineRecord(**entry | {"rule": _read_rule(entry["rule"])}) for entry in record["against"]]
-        return TrialHistory(baselines, [ChangeRecord(**entry) for entry in record["changes"]])
-    except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{path}: invalid trial history ({error}). Restore the file or move it away.") from error
-
-
-def _read_rule(fields: dict[str, Any]) -> LegacyRule | SequentialRule:
-    rule_type = LegacyRule if "factor" in fields else SequentialRule
-    return rule_type(**fields | {"freedom": fields["freedom"] or math.inf})
+        return TypeAdapter(TrialHistory).validate_python(read_json(path))
+    except ValidationError as error:
+        first = error.errors()[0]
+        problem = f"{'.'.join(map(str, first['loc'])) or 'top level'}: {first['msg']}"
+        raise CheckpointError(
+            f"{path}: invalid trial history ({problem}). Restore the file or move it away."
+        ) from error
