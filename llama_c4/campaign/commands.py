@@ -68,11 +68,12 @@ def run_campaign(
     stage_forecasts = forecast_stages(
         num_jobs, candidates, user_rates=parse_rates(rates), history=read_throughputs(outputs), device=device
     )
-    print(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}", flush=True)
+    show = print if dry_run else logger.info  # the forecast is the result of a dry run
+    show(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}")
     for line in format_race_forecast(
         definition, stage_forecasts, gpus={stage.name: stage.resources.num_gpus or 0 for stage in stages}
     ):
-        print(line, flush=True)
+        show(line)
     rejections = cluster.check_stages(stages)
     data_errors = [f"stages.{stage}: {message}" for stage, runs in candidates.items() for message in check_data(runs)]
     if dry_run:

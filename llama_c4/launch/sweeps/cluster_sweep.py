@@ -131,10 +131,10 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
 
 
 def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
-    """Print the cost forecast, and raise ConfigError if any job could not run."""
+    """Log the cost forecast, and raise ConfigError if any job could not run."""
     throughputs = read_throughputs(Path(jobs[0].config.run.output_dir))
     device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)
-    print(
+    logger.info(
         format_forecast(
             forecast_stages(
                 {SWEEP_STAGE_NAME: len(jobs)},
