@@ -5,6 +5,7 @@ the tokenizer. Unlike wall time, CPU time is insensitive to other load on the ma
 
 * `prepare`: from json.gz files to the finished token cache. Includes decompression, process startup, tokenization,
   shuffling, EOS insertion, and writing and hashing the shards.
+* `prepare, no word cache`: the same, with all text encoded by the `tokenizers` library in batches.
 * `datasets.map`: from Arrow to Arrow, with a batched `PreTrainedTokenizerFast`. Excludes decompression and the
   conversion to uint16. `datasets load` measures the decompression to Arrow.
 
@@ -21,9 +22,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
+from unittest import mock
 
 from llama_c4.config.compose import compose_config
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.tokenization import document_encoder
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
 from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.profiling.interleave import Result, Turns, cpu_seconds, run_interleaved_fresh
@@ -43,6 +46,12 @@ def _prepare(options: argparse.Namespace, arrow_dir: Path, work_dir: Path) -> Wo
         return cache.train.num_tokens + cache.validation.num_tokens
 
     return work
+
+
+def _prepare_without_word_cache(options: argparse.Namespace, arrow_dir: Path, work_dir: Path) -> Work:
+    # Without a word rule, the encoder passes whole documents to the library.
+    disable_word_cache = mock.patch.object(document_encoder, "build_word_rule", new=lambda settings: None)
+    return disable_word_cache(_prepare(options, arrow_dir, work_dir))
 
 
 def _datasets_load(options: argparse.Namespace, arrow_dir: Path, work_dir: Path) -> Work:
@@ -91,6 +100,7 @@ CANDIDATES: dict[str, Callable[[argparse.Namespace, Path, Path], Work]] = {
     "prepare": _prepare,
     "datasets load": _datasets_load,
     "datasets.map": _datasets_map,
+    "prepare, no word cache": _prepare_without_word_cache,
 }
 """Setup function of each candidate. It takes the options, the shared Arrow folder and an empty working folder."""
 

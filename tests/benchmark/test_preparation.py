@@ -1,4 +1,4 @@
-"""A minimal data preparation benchmark: both candidates do the same work."""
+"""A minimal data preparation benchmark: all candidates do the same work."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.data.small_corpus import write_corpus
 
 
 @pytest.mark.slow
-def test_both_sides_give_the_same_number_of_tokens(compare: Compare, tmp_path: Path) -> None:
+def test_all_candidates_give_the_same_number_of_tokens(compare: Compare, tmp_path: Path) -> None:
     data = write_corpus(tmp_path)
     args = f"--files {data.files} --tokenizer {data.tokenizer} --processes 1 --rounds 1"
     lines, record = compare(preparation, args)
-    ours, _, theirs = record["results"].values()
-    assert ours["tokens"] == theirs["tokens"] and ours["tokens"][0] > 1000
+    ours, _, theirs, uncached = record["results"].values()
+    assert ours["tokens"] == theirs["tokens"] == uncached["tokens"] and ours["tokens"][0] > 1000
     assert min(*ours["cpu_seconds"], *theirs["cpu_seconds"]) > 0
     assert "1.00x" in lines[1]
