@@ -2,7 +2,8 @@
 
 torch loads whatever is in its cache, including a truncated library that a killed compiler left, and processes that
 share a cache race for its files. Files therefore enter the shared cache only by an atomic rename, after the compiled
-code has run successfully.
+code has run successfully. `torch.compiler.save_cache_artifacts` cannot replace this: its artifacts omit compiled CPU
+kernels (torch 2.13), so every process would run the C++ compiler again.
 
     /tmp/llama_c4-compiled-UID/kept-…/       shared cache for one torch installation and CPU type
     /tmp/llama_c4-compiled-UID/process-…/    private cache, locked by its process
