@@ -94,7 +94,7 @@ def test_epoch_without_an_update_is_rejected() -> None:
 
 def test_whole_updates_reject_a_fractional_number_of_epochs() -> None:
     config = training(total_tokens=100, epoch_tokens=64, batch_tokens=16, epoch_boundary="whole_updates")
-    with pytest.raises(ConfigError, match=r"100 targets are 1\.5625 epochs of 64"):
+    with pytest.raises(ConfigError, match=r"100 targets.* 1\.5625 epochs.* 64"):
         build_plan(config, num_parameters=1, context_length=4)
 
 

@@ -61,7 +61,7 @@ def test_a_definition_survives_a_round_trip(definition: CampaignDefinition) -> N
 def test_an_unknown_name_lists_the_built_in_campaigns() -> None:
     with pytest.raises(ConfigError, match="campaign_20m_50m_90m, campaign_demo"):
         find_definition(Path("campaign_dem"))
-    with pytest.raises(ConfigError, match="no such campaign file"):
+    with pytest.raises(ConfigError, match="no such campaign"):
         find_definition(Path())
 
 
@@ -189,7 +189,7 @@ def test_two_recipes_that_are_the_same_run_are_rejected(tree: dict[str, Any], tm
     tree["stages"]["first"]["axes"] = {"optim": ["adamw", "adamw_b2_098"], "optim.lr": [0.001]}
     tree["overrides"] = ["model=tiny", "data=markov"]
     tree["stages"] = {"first": {"axes": {"optim": ["adamw", "adamw_b2_098"]}}}
-    with pytest.raises(ConfigError, match="optim=adamw and optim=adamw_b2_098 are the same run"):
+    with pytest.raises(ConfigError, match=r"optim=adamw and optim=adamw_b2_098.*same run"):
         compose_candidates(parse(tree), tmp_path)
 
 

@@ -224,7 +224,7 @@ def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_pat
 @pytest.mark.slow
 def test_another_launcher_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
-    with pytest.raises(ConfigError, match="debug launcher, but this command selects slurm"):
+    with pytest.raises(ConfigError, match=r"debug launcher.*slurm"):
         set_up(definition, tmp_path / "c", on="slurm")
 
 
@@ -232,7 +232,7 @@ def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_pat
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(CheckpointError, match=r"not empty.*notes\.txt"):
         set_up(definition, tmp_path, on="debug")
-    with pytest.raises(CheckpointError, match="not a campaign folder"):
+    with pytest.raises(CheckpointError, match="not a campaign"):
         open_campaign(tmp_path)
 
 

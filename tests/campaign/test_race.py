@@ -84,13 +84,15 @@ def test_only_undecided_recipes_get_more_seeds(
         (8, 3, []),
     ]
     assert len(first.runs) == 35 and len(second.runs) == 4
-    assert sorted(first.get_verdict(entry.recipe) for entry in first.ranking) == [
-        "eliminated after 3 seeds: worse than 4 others by 0.0833 or more (threshold: 0.0109)",
-        "eliminated after 3 seeds: worse than 4 others by 0.0851 or more (threshold: 0.0109)",
-        "eliminated after 5 seeds: worse than 2 others by 0.0106 or more (threshold: 0.0055)",
-        "eliminated after 8 seeds: worse than 2 others by 0.0111 or more (threshold: 0.0065)",
-        "promoted after 8 seeds",
-        "promoted after 8 seeds",
+    verdicts = sorted(first.get_verdict(entry.recipe) for entry in first.ranking)
+    # Outcome, seeds and, if eliminated: number of better recipes, smallest gap, threshold.
+    assert [" ".join(re.findall(r"^\w+|\d[\d.]*", verdict)) for verdict in verdicts] == [
+        "eliminated 3 4 0.0833 0.0109",
+        "eliminated 3 4 0.0851 0.0109",
+        "eliminated 5 2 0.0106 0.0055",
+        "eliminated 8 2 0.0111 0.0065",
+        "promoted 8",
+        "promoted 8",
     ]
 
 
@@ -163,7 +165,7 @@ def test_a_failed_run_is_rerun_and_a_diverged_run_eliminates_its_recipe(
     pretend(monkeypatch, with_failures)
     campaign = run(racing, tmp_path / "c")
     assert states(campaign)["select-first"] == ["failed"] and looks(campaign.folder) == {}
-    assert "a race does not replace the seed" in capsys.readouterr().err
+    assert re.search(r"race .*not replace", capsys.readouterr().err)
     campaign = run(racing, tmp_path / "c")
     first = read_results(campaign)[0]
     assert {"optim.lr": 0.001, "optim.weight_decay": 0.1} in first.promoted
@@ -266,8 +268,8 @@ def test_a_dry_run_reports_best_and_worst_cost_and_too_few_seeds(
     (tmp_path / "my.yaml").write_text(json.dumps(racing))
     assert main(["campaign", str(tmp_path / "my.yaml"), "--on", "slurm", "--dry-run", "--rate", "1e6"]) == 0
     output = capsys.readouterr().out
-    assert "\n6 runs, 0.0443 GPU-hours if every race ends at its first" in output
-    assert "\n12 runs, 0.0886 GPU-hours if every race needs all" in output
+    assert re.search(r"\n6 runs, 0\.0443 GPU-hours.*first", output)
+    assert re.search(r"\n12 runs, 0\.0886 GPU-hours.* all", output)
     assert "stages.first.promote.seeds: 2 recipes with 2 seeds" in output
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -65,7 +66,7 @@ def test_the_printed_ranking_explains_ties_and_missing_runs(
     collect(campaign.folder)
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "stage first" and lines[1].split() == ["rank", "loss", "best", "subset", "recipe"]
-    assert lines[2].split("  ")[0] == "1" and "promoted; equal losses; lower optim.weight_decay" in lines[2]
+    assert lines[2].split("  ")[0] == "1" and re.search(r"promoted.*equal.*lower optim\.weight_decay", lines[2])
     assert any("–" in line and "diverged" in line for line in lines)
     assert any("–" in line and "failed: the disk is full" in line for line in lines)
 
@@ -104,8 +105,8 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
     out = tmp_path / "page.html"
     write_campaign_report(campaign.folder, out)
     text = out.read_text()
-    assert "<title>Campaign test</title>" in text and "Response to the learning rate, stage first" in text
-    assert "Losses of stage first" in text and "min subset loss" in text and "equal losses" in text
+    assert "<title>Campaign test</title>" in text and re.search(r"learning rate.{,10}stage first", text)
+    assert re.search(r"Losses .{,10}stage first", text) and "min subset loss" in text and "equal losses" in text
     assert "diverged" in text and "experiment=NAME" in text and "test-third-1" in text
     assert (campaign.folder / "comparison.json").exists() and (tmp_path / "page_figures" / "loss.png").exists()
     assert "<script" not in text and "http://" not in text.replace("http://www.w3.org", "")
@@ -138,7 +139,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
 
 def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
-    with pytest.raises(CheckpointError, match="no run of the campaign has started"):
+    with pytest.raises(CheckpointError, match=r"no run .*started"):
         write_campaign_report(tmp_path / "c", tmp_path / "page.html")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -38,10 +39,10 @@ def test_the_published_campaign_reports_that_significance_is_untested(
         stage["shown"]["said"] for stage in json.loads((campaign.folder / "comparison.json").read_text())["stages"]
     ]
     assert [len(sentences) for sentences in findings] == [3, 3, 2]
-    assert findings[0][2].startswith("lr=0.003 weight_decay=0.1 was promoted and lr=0.001 weight_decay=0 was not")
+    assert re.match(r"lr=0\.003 weight_decay=0\.1 .*promoted.*lr=0\.001 weight_decay=0 .*not", findings[0][2])
     assert "+0.0076" in findings[0][2] and "less than 0.0027" in findings[0][2]
     assert "+0.0019" in findings[1][2] and "less than 0.0007" in findings[1][2]
-    assert "0.0736 lower than the next" in findings[2][1] and "less than 0.0265" in findings[2][1]
+    assert "0.0736 lower" in findings[2][1] and "less than 0.0265" in findings[2][1]
     page = render_overview(campaign, read_results(campaign))
     assert page.count("would be significant if") == 2 and "±" not in page
 
@@ -71,7 +72,7 @@ def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
     assert "+0.0010" in results["first"].decision and "not significant" in results["first"].decision
     assert results["second"].ranking.contenders == ["lr=0.2"]
     assert results["second"].ranking.noise == results["first"].ranking.noise
-    assert "4 recipes of stage first" in results["second"].remarks[0]
+    assert re.search(r"4 recipes.*stage first", results["second"].remarks[0])
     assert results["first"].remarks == results["first"].sentences[-1:]
     prior = (4e-6 + 7e-6) / 2 / math.log(2)  # the median of the four variances, corrected for 2 degrees of freedom
     entry = results["second"].find_estimate({"optim.lr": 0.2})

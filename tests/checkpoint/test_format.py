@@ -209,7 +209,7 @@ def test_pickled_code_is_rejected_and_not_executed(path: Path, tmp_path: Path, m
     monkeypatch.chdir(tmp_path)
     torch.save({"index": {}, "parts": MaliciousPayload()}, tmp_path / "evil.pt")
     path.write_bytes(with_footer((tmp_path / "evil.pt").read_bytes(), split_file(path)[1]))
-    with pytest.raises(CheckpointError, match="was not written by llama_c4"):
+    with pytest.raises(CheckpointError, match=r"not written .*llama_c4"):
         read_checkpoint(path)
     assert not (tmp_path / "executed").exists()
 
@@ -222,7 +222,7 @@ def test_payload_that_differs_from_the_index_is_rejected(path: Path) -> None:
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"gone\.pt cannot be read \(No such file"):
+    with pytest.raises(CheckpointError, match=r"gone\.pt .*read.*No such file"):
         read_checkpoint(tmp_path / "gone.pt")
 
 

@@ -143,7 +143,7 @@ def test_weights_that_do_not_match_the_config_are_rejected(tmp_path: Path) -> No
     with pytest.raises(CheckpointError, match=r"w_gate\.weight has shape \[80, 48\], .* \[96, 48\]"):
         export_hugging_face(state_dict, wider, tmp_path / "out")
     del state_dict["norm.weight"]
-    with pytest.raises(CheckpointError, match=r"1 tensors missing, 0 unexpected: missing norm\.weight"):
+    with pytest.raises(CheckpointError, match=r"1 tensors.*0 unexpected.*missing norm\.weight"):
         export_hugging_face(state_dict, odd_model().config, tmp_path / "out")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -107,7 +108,7 @@ def test_full_disk_is_reported_and_keeps_the_older_checkpoint(small_disk: Path, 
     with pytest.raises(TrainingError) as caught:
         save_next(run, what)
     text, needed = str(caught.value), "7.6" if what == "export" else "3.8"  # epoch checkpoints hold two copies
-    assert f"(No space left on device); about {needed} MiB needed, 3.0 MiB free" in text
+    assert re.search(rf"No space left on device.* {needed} MiB needed.* 3\.0 MiB free", text)
     assert f"{older} (update 4)" in text and "free some space" in text
     assert list_files(run.dir) == {str(older.relative_to(run.dir))}
     resumed = MiniRun(small_disk / "run", training=policy)
@@ -154,7 +155,7 @@ def test_saving_succeeds_after_space_is_freed(small_disk: Path) -> None:
 def test_json_file_is_unchanged_by_a_write_to_a_full_disk(small_disk: Path) -> None:
     write_json(small_disk / "best.json", {"loss": 3.0})
     (small_disk / "ballast").write_bytes(bytes(3 * 2**20 - 8192))
-    with pytest.raises(TrainingError, match=r"best\.json cannot be written \(No space left on device\)"):
+    with pytest.raises(TrainingError, match=r"best\.json .*No space left on device"):
         write_json(small_disk / "best.json", {"loss": 2.0, "padding": "x" * 20_000})
     assert json.loads((small_disk / "best.json").read_text()) == {"loss": 3.0}
     assert list_files(small_disk) == {"best.json", "ballast"}

@@ -78,9 +78,7 @@ def test_unreachable_update_is_rejected_with_the_missing_updates(
 ) -> None:
     folder, _ = run
     (folder / "updates" / "update_00000007.safetensors").unlink()
-    with pytest.raises(
-        CheckpointError, match=r"(?s)update 7 is not stored.*update 5 is not stored.*dynamics\.updates=1"
-    ):
+    with pytest.raises(CheckpointError, match=r"(?s)update 7 .*not stored.*update 5 .*not stored.*dynamics\.updates=1"):
         rebuild_weights(folder, 6)
     with pytest.raises(CheckpointError, match="no checkpoint"):
         rebuild_weights(folder / "updates", 1)

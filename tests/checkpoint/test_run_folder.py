@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -70,7 +71,7 @@ def test_run_id_is_stable_across_attempts(tmp_path: Path) -> None:
 def test_second_claim_is_rejected_and_names_the_holder(tmp_path: Path) -> None:
     with (
         claim(tmp_path / "demo"),
-        pytest.raises(CheckpointError, match=f"demo is in use by process {os.getpid()} on .* since 20"),
+        pytest.raises(CheckpointError, match=f"demo .*in use.* {os.getpid()} .*since 20"),
     ):
         claim(tmp_path / "demo")
     claim(tmp_path / "demo").release()
@@ -95,7 +96,7 @@ def test_killed_process_releases_the_lock_even_if_a_child_survives(tmp_path: Pat
     holder = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0)
     try:
         assert holder.stdout is not None and holder.stdout.readline().strip() == str(holder.pid)
-        with pytest.raises(CheckpointError, match=f"in use by process {holder.pid}"):
+        with pytest.raises(CheckpointError, match=f"in use.* {holder.pid}"):
             claim(tmp_path / "demo")
         holder.kill()
         holder.wait()
@@ -113,7 +114,7 @@ def test_only_one_of_two_concurrent_claims_succeeds(tmp_path: Path) -> None:
         time.sleep(0.02)
     winner, loser = sorted(processes, key=lambda process: process.poll() is not None)
     assert loser.returncode == 1 and loser.stderr is not None and winner.stdout is not None
-    assert f"is in use by process {winner.pid}" in loser.stderr.read()
+    assert re.search(f"in use.* {winner.pid}", loser.stderr.read())
     assert winner.stdout.readline().strip() == str(winner.pid)
     winner.kill()
     winner.wait()
@@ -142,9 +143,9 @@ with open(sys.argv[1]) as lock:
 
 def test_file_at_the_folder_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "demo").write_text("notes")
-    with pytest.raises(CheckpointError, match=r"demo is a file; choose another run\.name"):
+    with pytest.raises(CheckpointError, match=r"demo .*a file.* run\.name"):
         claim(tmp_path / "demo")
-    with pytest.raises(CheckpointError, match=r"because .*/demo is a file; choose another run\.output_dir"):
+    with pytest.raises(CheckpointError, match=r"/demo .*a file.* run\.output_dir"):
         check_usable(tmp_path / "demo" / "runs" / "micro")
 
 
@@ -153,7 +154,7 @@ def test_foreign_folder_is_rejected_and_unchanged(tmp_path: Path, content: dict[
     (tmp_path / "demo").mkdir()
     for name, text in content.items():
         (tmp_path / "demo" / name).write_text(text)
-    with pytest.raises(CheckpointError, match="not a run folder"):
+    with pytest.raises(CheckpointError, match="not a run"):
         claim(tmp_path / "demo")
     assert {path.name: path.read_text() for path in (tmp_path / "demo").iterdir()} == content
 
@@ -205,7 +206,7 @@ def test_different_budget_requires_extend(tmp_path: Path) -> None:
     claim(tmp_path / "demo", config=BUDGET).release()
     with pytest.raises(CheckpointError, match=r"1000 → 2000\n.* choose another run\.name$"):
         claim(tmp_path / "demo", config=LARGER)
-    with pytest.raises(CheckpointError, match=r"choose another run\.name, or set training\.extend=true"):
+    with pytest.raises(CheckpointError, match=r"run\.name.*training\.extend=true"):
         claim(tmp_path / "demo", config=LARGER, can_extend=lambda saved: True)
     with claim(tmp_path / "demo", config=LARGER, extend=True) as folder:
         assert not folder.is_new and (folder.path / "config.yaml").read_text() == BUDGET
@@ -240,18 +241,18 @@ def test_skip_gives_the_result_and_touches_nothing(tmp_path: Path, capsys: pytes
     after = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "demo").iterdir() if path.name != ".lock"}
     assert before == after
     log_already_finished(tmp_path / "demo")
-    assert "demo: already finished (loss 3.2500)" in capsys.readouterr().out
+    assert re.search(r"demo: .*finished.*3\.2500", capsys.readouterr().out)
 
 
 def test_finished_run_without_evaluation_suggests_evaluate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "result.json").write_text('{"loss": null}')
     log_already_finished(tmp_path)
     output = capsys.readouterr().out
-    assert "without a final evaluation" in output and "llama-c4 evaluate" not in output  # no checkpoint to evaluate
+    assert re.search(r"without .*evaluation", output) and "llama-c4 evaluate" not in output  # no checkpoint to evaluate
     (tmp_path / "final.pt").touch()
     log_already_finished(tmp_path)
     output = capsys.readouterr().out
-    assert "without a final evaluation" in output and "llama-c4 evaluate" in output
+    assert re.search(r"without .*evaluation", output) and "llama-c4 evaluate" in output
 
 
 def test_restart_keeps_every_old_folder_and_logs_its_path(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

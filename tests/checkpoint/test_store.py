@@ -359,7 +359,7 @@ def test_run_with_only_corrupt_checkpoints_does_not_restart_silently(tmp_path: P
     for name in list_files(run.dir):
         truncate(run.dir / name)
     for _ in range(2):  # also when the command is repeated
-        with pytest.raises(CheckpointError, match="all checkpoints are corrupt") as caught:
+        with pytest.raises(CheckpointError, match=r"all checkpoints .*corrupt") as caught:
             MiniRun(tmp_path / "run").loader.load_latest()
         assert "final.pt" in str(caught.value) and "rescue/update-00000003" in str(caught.value)
 

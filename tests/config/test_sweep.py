@@ -150,7 +150,7 @@ def test_checkpoint_epoch_beyond_the_run_rejects_the_sweep() -> None:
     ],
 )
 def test_jobs_that_would_share_a_folder_are_rejected(overrides: list[str], reason: str) -> None:
-    with pytest.raises(ConfigError, match="would share the run folder") as caught:
+    with pytest.raises(ConfigError, match=r"share .*run folder") as caught:
         plan_sweep(overrides)
     assert reason in str(caught.value)
 

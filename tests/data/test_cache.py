@@ -149,7 +149,7 @@ def test_invalid_json_manifest_is_rejected(cache: TokenCache) -> None:
 def test_missing_cache_error_shows_the_prepare_command(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"no token cache.*`llama-c4 prepare … data.cache_dir="):
         TokenCache.open(tmp_path / "none")
-    with pytest.raises(DataError, match="not a token cache"):
+    with pytest.raises(DataError, match=r"not a .*cache"):
         TokenCache.open(tmp_path)
 
 

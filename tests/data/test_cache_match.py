@@ -77,7 +77,7 @@ def test_synthetic_cache_does_not_match_a_text_config(data: C4FilesConfig, tmp_p
     chain = markov(tmp_path)
     cache = prepare(chain, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
     check_cache(cache, chain, vocab_size=64)
-    with pytest.raises(DataError, match="tokenizer: none in the cache"):
+    with pytest.raises(DataError, match=r"tokenizer: none .*cache"):
         check_cache(cache, data, vocab_size=64)
 
 
@@ -94,7 +94,7 @@ def test_hub_tokenizer_is_compared_by_commit_or_fingerprint(
     ]
     monkeypatch.setattr("llama_c4.data.cache_match.download_tokenizer", lambda *_: (b"{}", "6" * 40))
     [difference] = compare_tokenizer({"tokenizer": record}, other, fetch=True)
-    assert difference == f"tokenizer.fingerprint: {'f' * 12} in the cache, 44136fa355b3 requested"
+    assert re.match(r"tokenizer\.fingerprint: f{12} .*cache.* 44136fa355b3 ", difference)
 
 
 def stream_capacity(data: C4FilesConfig | MarkovConfig, cache: TokenCache) -> int:

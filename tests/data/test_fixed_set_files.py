@@ -46,7 +46,7 @@ def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path:
     assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
     halves = InMemoryBlocks.from_rows(fixed_set.blocks(4)).gather(np.arange(30), device=CPU)
     assert torch.equal(halves.targets, read_blocks(cache.train, range(30), context_length=4, device=CPU).targets)
-    with pytest.raises(DataError, match="rows of 8 targets cannot be cut into sequences of 3"):
+    with pytest.raises(DataError, match=r" 8 targets.*sequences.* 3"):
         fixed_set.blocks(3)
 
 

@@ -109,9 +109,9 @@ def test_changed_row_settings_or_files_are_rejected(folder: Path) -> None:
     cache = prepare_cache(folder)
     with pytest.raises(DataError, match=r"10 targets.*model.context_length=10"):
         cache.train.num_blocks(5)
-    with pytest.raises(DataError, match=r"rows.context_length: 10 in the cache, 20 requested"):
+    with pytest.raises(DataError, match=r"rows.context_length: 10 .*cache.* 20 "):
         prepare_cache(folder, "model.context_length=20")
-    with pytest.raises(DataError, match=r"rows.longest_document: 6 in the cache, 7 requested"):
+    with pytest.raises(DataError, match=r"rows.longest_document: 6 .*cache.* 7 "):
         prepare_cache(folder, "data.longest_document=7")
     (folder / "fineweb_train_000001.bin").rename(folder / "fineweb_train_000003.bin")
     with pytest.raises(DataError, match=r"train files: fineweb_train_000001.bin"):

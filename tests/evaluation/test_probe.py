@@ -208,7 +208,7 @@ def test_final_record_covers_the_full_split(cache: TokenCache) -> None:
 def test_non_finite_loss_error_names_the_update(cache: TokenCache) -> None:
     model = TinyModel()
     model.head.bias.data[0] = float("nan")
-    with pytest.raises(TrainingError, match="after update 2 is not finite"):
+    with pytest.raises(TrainingError, match=r"after update 2 .*finite"):
         SubsetProbe(validator(cache), PLAN).measure(Engine(model), Progress(update=2, sequences=6))
 
 

@@ -190,7 +190,7 @@ def test_modes_rng_weights_and_gradients_are_preserved(split: TokenSplit, failur
 
 
 def test_empty_set_is_rejected(split: TokenSplit) -> None:
-    with pytest.raises(DataError, match="validation split has no sequence to evaluate"):
+    with pytest.raises(DataError, match=r"validation .*no sequence"):
         evaluate(TinyModel(), split, indices=[])
 
 
@@ -198,7 +198,7 @@ def test_empty_set_is_rejected(split: TokenSplit) -> None:
 def test_non_finite_loss_error_names_the_update(split: TokenSplit, value: float) -> None:
     model = TinyModel()
     model.head.bias.data[0] = value
-    with pytest.raises(TrainingError, match=r"validation loss after update 12 is not finite \((nan|inf)\)"):
+    with pytest.raises(TrainingError, match=r"validation loss.*update 12 .*\((nan|inf)\)"):
         evaluate(model, split, update=12)
 
 

@@ -159,7 +159,7 @@ def dies_on_signal(folder: Path, stage: str, slot: int) -> None:
 def submits(folder: Path, stage: str, slot: int) -> None:
     """Submit jobs from inside a job, without waiting for them."""
     from llama_c4.launch.slurm.cluster import SlurmCluster
-    from tests.launch.stages import stage_of
+    from tests.launch.stages import make_stage
 
     (folder / "inner").mkdir()
-    SlurmCluster().submit(folder / "inner", [stage_of("inner", 2, "note")])
+    SlurmCluster().submit(folder / "inner", [make_stage("inner", 2, "note")])

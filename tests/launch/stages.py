@@ -12,7 +12,7 @@ from llama_c4.launch.stages import Cluster, Condition, Stage
 from tests.launch.slots import PREFIX
 
 
-def stage_of(
+def make_stage(
     name: str,
     num_slots: int,
     call: str,

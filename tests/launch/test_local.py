@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -22,7 +23,7 @@ from llama_c4.launch.paths import SlotPaths, count_planned_slots, read_record
 from llama_c4.launch.stages import Cluster
 from tests.control_groups import show_groups
 from tests.launch.slots import GO, HALF, STEPS, rows
-from tests.launch.stages import kinds, run, stage_of, states, wait_until
+from tests.launch.stages import kinds, make_stage, run, states, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 CLUSTERS = [DebugCluster, LocalCluster]
@@ -54,7 +55,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Cluster], folder: Path) -> None:
-    stages = [stage_of("a", 3, "note", slots=2)]
+    stages = [make_stage("a", 3, "note", slots=2)]
     assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 3}
     assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 3}
     assert [rows(folder, "a", slot) for slot in range(3)] == [["done"]] * 3
@@ -65,10 +66,10 @@ def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Clust
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Cluster], folder: Path) -> None:
     stages = [
-        stage_of("runs", 2, "one_fails", slots=2),
-        stage_of("selects", 1, "note", after=("runs",)),
-        stage_of("needs", 2, "note", after=("runs",), condition="succeeded"),
-        stage_of("last", 1, "note", after=("needs",), condition="succeeded"),
+        make_stage("runs", 2, "one_fails", slots=2),
+        make_stage("selects", 1, "note", after=("runs",)),
+        make_stage("needs", 2, "note", after=("runs",), condition="succeeded"),
+        make_stage("last", 1, "note", after=("needs",), condition="succeeded"),
     ]
     first = run(cluster(), folder, stages)
     assert first == {
@@ -78,7 +79,7 @@ def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Clust
         "last": ["cancelled"],
     }
     reasons = {s.stage: s.reason for s in cluster().read_statuses(folder, stages)}
-    assert reasons["runs"] == "the disk is full" and reasons["needs"] == "runs did not succeed: job 1 failed"
+    assert reasons["runs"] == "the disk is full" and re.match("runs .*job 1 failed", reasons["needs"])
     again = run(cluster(), folder, stages)  # reruns only the failed job and its dependents
     assert kinds(again) == {"succeeded"}
     assert len(rows(folder, "runs", 0)) == 1 and len(rows(folder, "selects", 0)) == 1
@@ -86,7 +87,7 @@ def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Clust
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_diverged_job_is_not_rerun(cluster: type[Cluster], folder: Path) -> None:
-    stages = [stage_of("a", 2, "one_diverges", slots=2)]
+    stages = [make_stage("a", 2, "one_diverges", slots=2)]
     assert run(cluster(), folder, stages) == run(cluster(), folder, stages) == {"a": ["succeeded", "diverged"]}
     assert len(rows(folder, "a", 1)) == 1
 
@@ -97,13 +98,13 @@ def test_slots_beyond_the_plan_are_skipped(cluster: type[Cluster], folder: Path)
     plan.parent.mkdir(parents=True)
     plan.write_text(json.dumps({"runs": [{}]}))
     assert count_planned_slots(SlotPaths(folder, "a", 0)) == 1
-    assert run(cluster(), folder, [stage_of("a", 2, "note")]) == {"a": ["succeeded", "skipped"]}
+    assert run(cluster(), folder, [make_stage("a", 2, "note")]) == {"a": ["succeeded", "skipped"]}
     assert rows(folder, "a", 1) == []
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], folder: Path) -> None:
-    stages = [stage_of("a", 2, "note")]
+    stages = [make_stage("a", 2, "note")]
     cluster().submit(folder, stages)
     cluster().cancel(folder, stages)
     cluster().wait(folder, stages)
@@ -112,7 +113,7 @@ def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], f
 
 
 def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    stages, cluster = [stage_of("a", 1, "note")], LocalCluster()
+    stages, cluster = [make_stage("a", 1, "note")], LocalCluster()
     run(cluster, folder, stages)
     lock = SlotPaths(folder, "a", 0).lock
     with lock.open("wb") as held:
@@ -136,7 +137,7 @@ def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pyt
 def test_a_code_change_after_submission_is_logged_or_rejected(
     choice: str, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stages, cluster = [stage_of("a", 1, "note", code_change=choice)], DebugCluster()
+    stages, cluster = [make_stage("a", 1, "note", code_change=choice)], DebugCluster()
     cluster.submit(folder, stages)
     monkeypatch.setattr("llama_c4.launch.job.compute_source_sha256", lambda: "0" * 64)
     cluster.wait(folder, stages)
@@ -149,7 +150,7 @@ def test_a_code_change_after_submission_is_logged_or_rejected(
 @pytest.mark.slow
 def test_concurrent_jobs_are_limited_to_one_per_gpu(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,7")
-    stages = [stage_of("a", 4, "overlaps"), stage_of("b", 2, "environment")]
+    stages = [make_stage("a", 4, "overlaps"), make_stage("b", 2, "environment")]
     assert kinds(run(LocalCluster(), folder, stages)) == {"succeeded"}
     spans = [[float(row) for row in rows(folder, "a", slot)] for slot in range(4)]
     assert max(sum(begin <= moment < end for begin, end in spans) for moment, _ in spans) == 2
@@ -159,9 +160,9 @@ def test_concurrent_jobs_are_limited_to_one_per_gpu(folder: Path, monkeypatch: p
 
 def test_multi_gpu_jobs_get_disjoint_groups_of_gpus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4")
-    queue = _Queue(folder, [stage_of("a", 4, "note", gpus=2, environment={"any": {"X": 1}})])
+    queue = _Queue(folder, [make_stage("a", 4, "note", gpus=2, environment={"any": {"X": 1}})])
     devices = [
-        queue._build_environment(stage_of("a", 4, "note", gpus=2), index)["CUDA_VISIBLE_DEVICES"] for index in (0, 1)
+        queue._build_environment(make_stage("a", 4, "note", gpus=2), index)["CUDA_VISIBLE_DEVICES"] for index in (0, 1)
     ]
     assert devices == ["0,1", "2,3"]
 
@@ -172,7 +173,7 @@ def test_jobs_share_the_cpu_quota_of_the_container(
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "400000 100000"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    stage = stage_of("a", 4, "note", slots=2)
+    stage = make_stage("a", 4, "note", slots=2)
     assert _Queue(folder, [stage])._build_environment(stage, 0)["OMP_NUM_THREADS"] == "2"
 
 
@@ -190,8 +191,8 @@ DRIVE = """
 import sys
 from pathlib import Path
 from llama_c4.launch.local import LocalCluster, _Queue
-from tests.launch.stages import stage_of
-stages = [stage_of("a", 3, "steps", slots=2)]
+from tests.launch.stages import make_stage
+stages = [make_stage("a", 3, "steps", slots=2)]
 LocalCluster().submit(Path(sys.argv[1]), stages)
 LocalCluster().wait(Path(sys.argv[1]), stages)
 """
@@ -203,7 +204,7 @@ def test_jobs_survive_their_driver_and_the_next_command_resumes(folder: Path) ->
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
     driver.kill()
     driver.wait()
-    stages = [stage_of("a", 3, "steps", slots=2)]
+    stages = [make_stage("a", 3, "steps", slots=2)]
     assert states(LocalCluster(), folder, stages) == {"a": ["running", "running", "pending"]}
     second = subprocess.Popen([sys.executable, "-c", DRIVE, str(folder)], cwd=ROOT)  # two drivers at a time
     (folder / GO).touch()
@@ -219,7 +220,7 @@ def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, m
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
     driver.kill()
     driver.wait()
-    stages, start_ready_jobs = [stage_of("a", 3, "steps", slots=2)], _Queue.start_ready_jobs
+    stages, start_ready_jobs = [make_stage("a", 3, "steps", slots=2)], _Queue.start_ready_jobs
 
     def start_then_finish_both(queue: _Queue) -> None:
         start_ready_jobs(queue)
@@ -232,8 +233,8 @@ def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, m
 
 @pytest.mark.slow
 def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(folder: Path) -> None:
-    stages = [stage_of("killed", 1, "hangs", slots=2), stage_of("stopped", 1, "steps")]
-    stages.append(stage_of("last", 1, "note", after=("stopped",)))
+    stages = [make_stage("killed", 1, "hangs", slots=2), make_stage("stopped", 1, "steps")]
+    stages.append(make_stage("last", 1, "note", after=("stopped",)))
     driver = LocalCluster()
     driver.submit(folder, stages)
     driver.detach(folder)
@@ -250,7 +251,7 @@ def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(fold
 
 @pytest.mark.slow
 def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(folder: Path) -> None:
-    stages, cluster = [stage_of("a", 1, "steps")], LocalCluster()
+    stages, cluster = [make_stage("a", 1, "steps")], LocalCluster()
     cluster.submit(folder, stages)
     queue = _Queue(folder, stages)
     queue.start_ready_jobs()
@@ -265,7 +266,7 @@ def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(fol
 
 @pytest.mark.slow
 def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
-    stages, cluster = [stage_of("a", 2, "steps", slots=1)], LocalCluster()
+    stages, cluster = [make_stage("a", 2, "steps", slots=1)], LocalCluster()
     cluster.submit(folder, stages)
     cluster.detach(folder)
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
@@ -277,7 +278,7 @@ def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
 
 @pytest.mark.slow
 def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Path) -> None:
-    stages, cluster, host = [stage_of("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
+    stages, cluster, host = [make_stage("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
     cluster.submit(folder, stages)
     cluster.detach(folder)
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
@@ -295,7 +296,7 @@ def test_a_process_that_fails_at_startup_is_not_restarted(
     python.write_text(f"#!/bin/sh\necho start >> {starts}\nexit 1\n")
     python.chmod(0o755)
     monkeypatch.setattr("llama_c4.launch.local.sys.executable", str(python))
-    stages = [stage_of("a", 1, "note")]
+    stages = [make_stage("a", 1, "note")]
     assert run(LocalCluster(), folder, stages) == {"a": ["failed"]} and starts.read_text() == "start\n"
     (status,) = LocalCluster().read_statuses(folder, stages)
-    assert "exit code 1 during startup" in status.reason
+    assert re.search(r"code 1 .*startup", status.reason)

@@ -7,7 +7,7 @@ import pytest
 from llama_c4.launch.local import _Queue
 from llama_c4.launch.local_gpus import CUDA, HIP, ROCR, list_visible_gpus
 from llama_c4.launch.sweeps.sweep import read_sweep
-from tests.launch.stages import stage_of
+from tests.launch.stages import make_stage
 
 LISTING = """GPU 0: NVIDIA A30 (UUID: GPU-aa)
   MIG 2g.12gb     Device  0: (UUID: MIG-a0)
@@ -34,7 +34,7 @@ def test_each_job_gets_a_separate_amd_gpu(
     name: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(name, "2,5")
-    stage = stage_of("a", 2, "note")
+    stage = make_stage("a", 2, "note")
     assert [_Queue(tmp_path, [stage])._build_environment(stage, index)[HIP] for index in (0, 1)] == expected
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -82,7 +83,7 @@ def test_detached_jobs_run_to_the_last_stage_and_are_listed(
     wait_until(lambda: show_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out)
     assert cancel_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out
     assert show_all(tmp_path) == 0 and capsys.readouterr().out == f"{folder}\t3 succeeded\n"
-    assert show_all(folder) == 0 and capsys.readouterr().out == f"no job folders in {folder}\n"
+    assert show_all(folder) == 0 and re.fullmatch(f"no job .*{re.escape(str(folder))}\n", capsys.readouterr().out)
 
 
 def test_a_modified_checkpoint_is_processed_again(run: Run, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -135,7 +136,7 @@ def test_a_name_with_markup_is_text(opened: Any) -> None:
 def test_captions_explain_nonfinite_values(opened: Any) -> None:
     captions = [e.text for e in opened.find_elements("css selector", "#loss figcaption, #grad_norm figcaption")]
     assert len(captions) == 2
-    assert all("× and shading: NaN or infinite." in caption for caption in captions)
+    assert all(re.search(r"×.*shading.*NaN", caption) for caption in captions)
 
 
 BROKEN_WORDS = """

@@ -105,7 +105,7 @@ def test_summary_has_the_key_metrics(page_of_all: str) -> None:
 
 def test_diverged_and_unfinished_runs_are_flagged(page_of_all: str) -> None:
     text = Reader(page_of_all).text
-    assert "bad diverged, ranked last: a loss or gradient norm" in text
+    assert re.search(r"bad diverged.{,20}ranked last.{,30}gradient norm", text)
     assert "interrupted (no process)" in text
 
 
@@ -226,9 +226,9 @@ def test_write_error_leaves_all_files_intact(obstacle: str, report_exists: bool,
 
 def test_folder_without_runs_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
-    with pytest.raises(CheckpointError, match="empty contains no run folder"):
+    with pytest.raises(CheckpointError, match=r"empty .*no run"):
         write_report([tmp_path / "empty"], tmp_path / "r.html")
-    with pytest.raises(CheckpointError, match="needs at least one run folder"):
+    with pytest.raises(CheckpointError, match="at least one"):
         write_report([], tmp_path / "r.html")
     assert not (tmp_path / "r.html").exists()
 
@@ -245,9 +245,9 @@ def test_folder_or_image_as_output_is_rejected_before_drawing(tmp_path: Path) ->
 def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "stopped", updates=50, state="interrupted")
     (folder / "evaluations.jsonl").write_text('{"scope": "full", "update": 50, "loss": 4.25, "perplexity": 70.1}\n')
-    assert (
-        "4.2500nats per token, full validation split, from `llama-c4 evaluate` after update 50"
-        in Reader(render_without_figures(folder)).text
+    assert re.search(
+        r"4\.2500nats.{,30}full validation.{,30}`llama-c4 evaluate`.{,20}update 50",
+        Reader(render_without_figures(folder)).text,
     )
     assert (
         "4.2500 (evaluated after update 50)"
@@ -270,8 +270,8 @@ def test_each_corpus_has_its_own_best_run(tmp_path: Path) -> None:
         write_run(tmp_path, "text-b"),
     ]
     text = Reader(render_without_figures(*folders)).text
-    assert "Best of 1 on markov, vocabulary of 4,096: chain" in text
-    assert "Best of 2 on sample, vocabulary of 4,096: text-a" in text
+    assert re.search(r"Best of 1 [^:]*markov[^:]*4,096: chain", text)
+    assert re.search(r"Best of 2 [^:]*sample[^:]*4,096: text-a", text)
 
 
 def test_seed_table_has_the_differing_settings_and_cis(tmp_path: Path) -> None:

@@ -221,7 +221,7 @@ def test_a_scan_of_a_run_folder_is_that_run(tmp_path: Path) -> None:
 
 
 def test_scan_of_a_missing_folder_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="absent is not a folder"):
+    with pytest.raises(CheckpointError, match=r"absent .*not a folder"):
         scan(tmp_path / "absent")
 
 

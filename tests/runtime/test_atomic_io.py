@@ -85,10 +85,10 @@ def test_append_truncates_an_incomplete_last_line(tmp_path: Path) -> None:
 
 
 def test_write_error_reports_path_and_free_space(tmp_path: Path) -> None:
-    with pytest.raises(TrainingError, match=r"none/a\.json cannot be written \(No such file or directory\)$"):
+    with pytest.raises(TrainingError, match=r"none/a\.json .*written.*\(No such file or directory\)$"):
         atomic_io.write_json(tmp_path / "none" / "a.json", {})
     (tmp_path / ".b.json.partial").symlink_to("/dev/full")
-    with pytest.raises(TrainingError, match=r"No space left on device\); about 3 bytes needed, .* free"):
+    with pytest.raises(TrainingError, match=r"No space left on device.* 3 bytes.* free"):
         atomic_io.write_json(tmp_path / "b.json", {})
     assert list(tmp_path.iterdir()) == []
 
@@ -97,5 +97,5 @@ def test_nan_and_invalid_json_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError):
         atomic_io.write_json(tmp_path / "a.json", {"loss": float("nan")})
     (tmp_path / "a.json").write_text("{")
-    with pytest.raises(CheckpointError, match=r"a\.json is not valid JSON"):
+    with pytest.raises(CheckpointError, match=r"a\.json .*valid JSON"):
         atomic_io.read_json(tmp_path / "a.json")

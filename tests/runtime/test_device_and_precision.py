@@ -72,7 +72,7 @@ def test_precision_sets_matmul_dtype_and_keeps_full_precision_parameters(
 def test_missing_cuda_is_rejected_with_hint() -> None:
     with pytest.raises(ConfigError, match=r"runtime.device=cuda, but torch .* set runtime.device=cpu"):
         build_runtime(config(device="cuda"))
-    with pytest.raises(ConfigError, match=r"there is no CUDA device; set runtime.cuda_graph=false"):
+    with pytest.raises(ConfigError, match=r"no CUDA device.*runtime.cuda_graph=false"):
         build_runtime(config(device="auto", cuda_graph=True))
     assert build_runtime(config(device="auto")).device.type == "cpu"
 

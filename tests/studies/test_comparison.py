@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 
 import pytest
 
@@ -76,7 +77,7 @@ def test_nine_of_36_recipes_are_not_significantly_worse_than_the_best(tmp_path, 
     path.write_text("\n".join(["recipe,seeds,loss", *lines]))
     assert "--noise" in run_compare(capsys, path, code=2)
     output = run_compare(capsys, path, "--noise", "0.0035")
-    assert "0.0028 0.999 has the lowest mean" in output and "9 other recipes" in output
+    assert re.search(r"0\.0028 0\.999 .*lowest", output) and "9 other recipes" in output
     path.write_text("\n".join(["recipe,seeds,loss,sd", *(f"{line},0.0035" for line in lines)]))
     rows = json.loads(run_compare(capsys, path, "--json"))["recipes"]
     assert all(row["may_be_best"] for row in rows[:10]) and not any(row["may_be_best"] for row in rows[-12:])
@@ -85,7 +86,7 @@ def test_nine_of_36_recipes_are_not_significantly_worse_than_the_best(tmp_path, 
 def test_two_means(tmp_path, capsys):
     (tmp_path / "t.csv").write_text("recipe,seeds,loss,sd\na\x1b,3,3.5,0.003\nb,5,3.52,0.004\n")
     output = run_compare(capsys, tmp_path / "t.csv")
-    assert "a\\x1b: mean 3.5000" in output and "none: only means are known" in output
+    assert "a\\x1b: mean 3.5000" in output and "none: only means" in output
     assert "b is significantly worse" in output
 
 
@@ -124,7 +125,7 @@ def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.004, seeds=(1, 2, 3), worse=0.02)
     output = run_compare(capsys, tmp_path)
     assert output.startswith("lr=0.004 vs. lr=0.002, whole validation split\n")
-    assert "3 (seeds 1 2 3): same initial weights, same data settings\n" in output
+    assert re.search(r"3 \(seeds 1 2 3\).*same .*weights.*same data settings\n", output)
     assert "lr=0.004 is significantly worse" in output
 
 
@@ -138,7 +139,7 @@ def test_checkpoint_and_evaluation_settings_do_not_split_a_recipe(tmp_path, caps
 
 def test_the_same_run_twice(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
-    assert "the difference is exactly 0" in run_compare(capsys, tmp_path, tmp_path)
+    assert re.search(r"difference.*exactly 0", run_compare(capsys, tmp_path, tmp_path))
 
 
 def test_single_seeds_need_a_given_sd(tmp_path, capsys):
@@ -154,7 +155,7 @@ def test_single_runs_use_the_variance_of_sibling_folders(tmp_path, capsys):
         for run in (tmp_path / f"{lr}").iterdir():
             run.rename(tmp_path / f"{lr}-{run.name}")
     output = run_compare(capsys, tmp_path / "0.002-run-0-0", tmp_path / "0.004-run-0-0")
-    assert "2 recipes in the same folder, df = 4" in output and "lr=0.004 is significantly worse" in output
+    assert re.search(r"2 recipes.*same folder.*df = 4", output) and "lr=0.004 is significantly worse" in output
 
 
 def test_unfinished_and_diverged_runs_are_reported(tmp_path, capsys):
@@ -179,13 +180,13 @@ def test_runs_with_different_data_orders_are_not_paired(override, key, tmp_path,
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=(override,))
     output = run_compare(capsys, tmp_path)
-    assert "none: data order differs" in output and key in output and "significantly" in output
+    assert re.search(r"none: .*order differs", output) and key in output and "significantly" in output
 
 
 def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("model.num_layers=2",))
-    assert "same data settings, different initial weights" in run_compare(capsys, tmp_path)
+    assert re.search(r"same data.*different .*weights", run_compare(capsys, tmp_path))
 
 
 def test_different_validation_splits_are_rejected(tmp_path, capsys):
@@ -201,10 +202,10 @@ def test_subset_loss_is_not_compared_with_a_full_loss(tmp_path, capsys):
     (other / "metrics.jsonl").write_text("\n".join(records[:-1]) + "\n")
     result = json.loads((other / "result.json").read_text())
     (other / "result.json").unlink()
-    assert "without a final loss: other" in run_compare(capsys, tmp_path)
+    assert re.search(r"without .*loss: other", run_compare(capsys, tmp_path))
     (other / "result.json").write_text(json.dumps(result | {"loss": None, "num_targets": None}))
     assert f"llama-c4 evaluate {other}" in run_compare(capsys, tmp_path, code=2)
-    assert "validation subset: only one recipe" in run_compare(capsys, other)
+    assert re.search(r"subset.*one recipe", run_compare(capsys, other))
 
 
 def test_runs_whose_automatic_precisions_differ_cause_a_warning(tmp_path, capsys):

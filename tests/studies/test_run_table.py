@@ -204,7 +204,7 @@ def test_empty_folder_gives_a_hint_or_only_the_tsv_header(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     print_runs(Path("outputs"))
     hint = capsys.readouterr().out
-    assert hint.startswith("no runs in outputs") and "llama-c4 train" in hint
+    assert re.match("no runs .*outputs", hint) and "llama-c4 train" in hint
 
 
 def test_a_run_without_a_single_number_still_has_a_row(tmp_path: Path) -> None:

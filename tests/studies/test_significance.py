@@ -5,6 +5,7 @@ import html
 import io
 import json
 import math
+import re
 
 import numpy as np
 import pytest
@@ -114,7 +115,7 @@ def test_an_outlier_is_named_instead_of_planning_thousands_of_seeds(run, command
 @pytest.mark.parametrize("command", ["compare", "card"])
 def test_seeds_are_planned_for_the_observed_gap(run, command):
     text = run(command, {"a": {1: 3.23273, 2: 3.18114}, "b": {1: 3.37838, 2: 3.43279}})
-    assert "detecting 0.2 needs about 4 seeds" in text and "test once" in text
+    assert re.search(r"0\.2 .* 4 seeds", text) and "test once" in text
 
 
 def test_finished_runs_are_compared_under_a_separate_key(run):

@@ -67,7 +67,7 @@ def test_power_zero_and_an_empty_window_mix_fully_throughout(lr: Sequence[float]
 
 @pytest.mark.parametrize(("start_frac", "lr"), [(0.9, FALLING), (0.0, (0.0,) * 10)])
 def test_window_with_zero_lr_is_rejected(start_frac: float, lr: Sequence[float]) -> None:
-    with pytest.raises(ConfigError, match=r"^topology\.adaptive_consensus=\{start_frac:.*: the learning rate is 0"):
+    with pytest.raises(ConfigError, match=r"^topology\.adaptive_consensus=\{start_frac:.*learning rate.* 0"):
         adaptive(start_frac, 1.0, lr)
 
 

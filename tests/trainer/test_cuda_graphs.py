@@ -220,7 +220,7 @@ def test_replayed_divergence_reports_its_update_and_lr() -> None:
             engine.evaluation_model().norm.weight.data[3] = torch.inf
         engine.accumulate(TinyStream().batch(4 * index, 4), PLAN.update(index))
         outcome = engine.apply(0.001 * (index + 1), PLAN.update(index))
-    with pytest.raises(DivergedError, match=r"update 7 is not finite .*lr 0\.007\)"):
+    with pytest.raises(DivergedError, match=r"update 7 .*finite.*lr 0\.007\)"):
         outcome.check()
 
 

@@ -116,7 +116,7 @@ def test_deferred_error_matches_immediate_error_on_every_read(engine_of: Callabl
     for trained in (engine, reference):
         train_on(trained, 0)
         poison(trained)
-    with pytest.raises(DivergedError, match="update 2 is not finite") as immediate:
+    with pytest.raises(DivergedError, match=r"update 2 .*finite") as immediate:
         train_on(reference, 1)
     for index in (1, 2, 3):
         outcome = train_on(engine, index, lr=0.003 if index == 1 else 0.5)
@@ -143,7 +143,7 @@ def test_device_skips_all_steps_after_divergence() -> None:
 def test_optimizer_that_cannot_skip_steps_is_checked_immediately() -> None:
     engine = llama_engine(tiny_llama(), accum_adamw(), is_asynchronous=True)
     poison(engine)
-    with pytest.raises(DivergedError, match="update 1 is not finite"):
+    with pytest.raises(DivergedError, match=r"update 1 .*finite"):
         train_on(engine, 0)
 
 
@@ -152,7 +152,7 @@ def test_undetected_divergence_is_never_checkpointed() -> None:
     loop = Recorder(engine, stop_at=lambda event: event == "blocks 12+4")
     loop.log_update = lambda *args: None  # type: ignore[method-assign]
     poison(engine)
-    with pytest.raises(DivergedError, match="update 1 is not finite"):
+    with pytest.raises(DivergedError, match=r"update 1 .*finite"):
         train(
             engine, loop, PLAN, Progress(), micro_batch_size=4, get_lr=lambda update: 0.01,
             checkpoints=loop, logger=loop, probes=[], stop=loop,

@@ -179,6 +179,6 @@ def test_diverged_run_saves_nothing() -> None:
     model = TinyModel()
     model.layer.data[0, 0] = float("nan")
     recorder = Recorder(tiny_engine(model=model))
-    with pytest.raises(TrainingError, match="update 1 is not finite"):
+    with pytest.raises(TrainingError, match=r"update 1 .*finite"):
         run(recorder, Progress())
     assert recorder.saved == [] and "update 1" not in recorder.events

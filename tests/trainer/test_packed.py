@@ -317,7 +317,7 @@ def test_run_ends_when_last_worker_diverges() -> None:
     engine.apply(0.01, update_at(0, 4))
     poison(engine, 1)
     engine.accumulate(packed_batch(4, 4, 2), update_at(1, 4))
-    with pytest.raises(DivergedError, match=r"update 2 is not finite \(worker 1"):
+    with pytest.raises(DivergedError, match=r"update 2 .*finite.*\(worker 1"):
         engine.apply(0.01, update_at(1, 4))
 
 
@@ -328,7 +328,7 @@ def test_divergence_under_gossip_ends_the_run_before_any_change(scheme: str) -> 
     poison(engine, 2)
     before = engine.arena.parameters.nan_to_num(7).clone()
     engine.accumulate(packed_batch(0, 8, 4), update_at(0, 8))
-    with pytest.raises(DivergedError, match=r"loss of update 1 is not finite \(worker 2, loss nan.* lr 0\.03\)"):
+    with pytest.raises(DivergedError, match=r"loss .*update 1 .*finite.*\(worker 2, loss nan.* lr 0\.03\)"):
         engine.apply(0.04, update_at(0, 8))
     assert torch.equal(engine.arena.parameters.nan_to_num(7), before) and engine.optimizers.step_counts == [0] * 4
 

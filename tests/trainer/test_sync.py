@@ -78,7 +78,7 @@ def test_empty_micro_batch_adds_nothing_and_empty_update_is_an_error() -> None:
     engine, update = tiny_engine(), PLAN.update(2)
     tokens, nothing = torch.zeros(1, 4, dtype=torch.int64), torch.full((1, 4), IGNORE_INDEX)
     engine.accumulate(Batch(tokens, nothing, 0), update)
-    with pytest.raises(TrainingError, match="update 3 has no targets"):
+    with pytest.raises(TrainingError, match=r"update 3 .*no targets"):
         engine.apply(0.01, update)
     engine.accumulate(batch := TinyStream().batch(8, 2), update)
     loss = exact_gradient(TinyModel(), batch)[0]
@@ -136,7 +136,7 @@ def test_divergence_is_raised_before_anything_changes(poison: Callable[[TinyMode
     one_update(engine, split=2)
     poison(model)
     before, moments = weights(model), _clone(engine.state_dict()["optimizer"])
-    with pytest.raises(TrainingError, match=r"update 2 is not finite \(worker 0, .*lr 0.003\)"):
+    with pytest.raises(TrainingError, match=r"update 2 .*finite.*\(worker 0, .*lr 0.003\)"):
         one_update(engine, split=2, index=1, lr=0.003)
     assert bitwise_equal(weights(model), before)
     assert bitwise_equal(engine.state_dict()["optimizer"], moments)

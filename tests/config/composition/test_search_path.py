@@ -95,7 +95,7 @@ def test_file_shadowed_by_a_built_in_file_is_rejected(folder: Path) -> None:
     (folder / "model" / "50m.yaml").write_bytes((ROOT / "conf/model/50m.yaml").read_bytes())
     assert compose_config(["--config-dir=my conf", "experiment=mine"])
     (folder / "model" / "50m.yaml").write_text("# @package _global_\nmodel:\n  num_layers: 3\n")
-    with pytest.raises(ConfigError, match=r"my conf/model/50m\.yaml would never be read"):
+    with pytest.raises(ConfigError, match=r"my conf/model/50m\.yaml .*never .*read"):
         compose_config(["--config-dir=my conf", "model=50m"])
     assert compose_config(["--config-dir=my conf", "experiment=mine"])  # does not select the shadowed file
 

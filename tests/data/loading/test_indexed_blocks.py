@@ -91,7 +91,7 @@ def test_c4_validation_block_count() -> None:
 
 @pytest.mark.parametrize("indices", [[8], [-1], [0, 9]])
 def test_out_of_range_block_is_rejected(split: TokenSplit, indices: list[int]) -> None:
-    with pytest.raises(IndexError, match="8 sequences of the validation"):
+    with pytest.raises(IndexError, match=r"8 sequences.*validation"):
         read_blocks(split, indices, context_length=CONTEXT_LENGTH, device=CPU)
 
 

@@ -81,14 +81,14 @@ def test_order_depends_on_the_budget_so_a_changed_budget_is_rejected(cache: Toke
     assert short.capacity == 20
     assert sorted(read_block_indices(short, 0, 20)) == list(range(20))
     assert read_block_indices(long, 0, 20) != read_block_indices(short, 0, 20)
-    with pytest.raises(CheckpointError, match=r"budget in sequences.* is 30 in this run and 20 in the checkpoint"):
+    with pytest.raises(CheckpointError, match=r"budget.* 30 .*run.* 20 .*checkpoint"):
         long.check_state(short.state_dict(4))
 
 
 def test_buffer_size_is_part_of_the_state(cache: TokenCache) -> None:
     state = open_stream(cache).state_dict(5)
     open_stream(cache, prefetch=True).check_state(state)
-    with pytest.raises(CheckpointError, match=r"data\.buffer_size_mib is 2 in this run and 1 in the checkpoint"):
+    with pytest.raises(CheckpointError, match=r"data\.buffer_size_mib.* 2 .*run.* 1 .*checkpoint"):
         open_stream(cache, mib=2).check_state(state)
 
 

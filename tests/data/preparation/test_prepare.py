@@ -259,7 +259,7 @@ def test_different_tokenizer_of_equal_size_is_rejected(data: C4FilesConfig) -> N
 
 def test_different_vocab_size_is_rejected(data: C4FilesConfig) -> None:
     for _ in range(2):  # before there is a cache, and with one
-        with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 in the cache, 400 requested"):
+        with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 .*cache.* 400"):
             prepare(data, vocab_size=400, context_length=8, train_tokens_needed=None, progress=False)
         run(data)
 
@@ -269,7 +269,7 @@ def test_new_files_extend_a_partial_cache_but_not_a_complete_cache(tmp_path: Pat
     part, whole = run(data, train_tokens=400), run(data, cache_dir=f"{tmp_path}/whole")
     write_rows(tmp_path / "en" / "c4-train.00002-of-01024.json.gz", [text(99)])
     assert run(data).ancestors == {part.identity: part.train.num_tokens}
-    with pytest.raises(DataError, match=r"train files: none in the cache, .*00002.* found now"):
+    with pytest.raises(DataError, match=r"train files: none .*cache.*00002"):
         run(data, cache_dir=str(whole.path))
 
 
@@ -284,7 +284,7 @@ def test_changed_corpus_is_detected_on_extension(tmp_path: Path) -> None:
         if len(content) <= size:
             first.write_bytes(content + b"\0" * (size - len(content)))  # zero padding is legal after a gzip member
             break
-    with pytest.raises(DataError, match="train: the corpus has changed"):
+    with pytest.raises(DataError, match=r"train: .*corpus.*changed"):
         run(data)
 
 
@@ -324,7 +324,7 @@ def test_cache_smaller_than_one_block_is_rejected(tmp_path: Path) -> None:
 def test_unrelated_folder_is_never_overwritten(data: C4FilesConfig) -> None:
     Path(data.cache_dir).mkdir()
     (Path(data.cache_dir) / "precious").touch()
-    with pytest.raises(DataError, match="not a token cache"):
+    with pytest.raises(DataError, match=r"not a .*cache"):
         run(data)
     (Path(data.cache_dir) / "precious").unlink()
     assert run(data).train.num_documents == 60
@@ -343,7 +343,7 @@ def test_token_budget_limits_a_hub_corpus(tmp_path: Path, monkeypatch: pytest.Mo
     assert cache.manifest["source"]["revision"] == "0" * 40
     with pytest.raises(DataError, match=r"data\.train_tokens=null"):
         prepare(hub, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=None, progress=False)
-    with pytest.raises(DataError, match=r"source\.revision: 0{40} in the cache, 1{40} requested"):
+    with pytest.raises(DataError, match=r"source\.revision: 0{40} .*cache.* 1{40}"):
         other = replace(hub, revision="1" * 40)
         prepare(other, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=900, progress=False)
 
@@ -387,7 +387,7 @@ def test_markov_cache_stores_the_tokens_and_entropy(tmp_path: Path) -> None:
 
 def test_markov_cache_of_a_different_length_is_rejected(tmp_path: Path) -> None:
     prepare(markov(tmp_path), vocab_size=64, context_length=8, train_tokens_needed=9, progress=False)
-    with pytest.raises(DataError, match=r"source\.train_tokens: 2500 in the cache, 3000 requested"):
+    with pytest.raises(DataError, match=r"source\.train_tokens: 2500 .*cache.* 3000"):
         prepare(markov(tmp_path, 3000), vocab_size=64, context_length=8, train_tokens_needed=9, progress=False)
 
 

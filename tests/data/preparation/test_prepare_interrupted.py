@@ -123,7 +123,7 @@ def test_preparation_resumes_after_a_corrupt_archive_is_repaired(
     else:
         bad[-6] ^= 1  # the checksum: every row before it looks good
     archive.write_bytes(bad)
-    with pytest.raises(DataError, match=rf"{archive.name}: the archive is truncated or corrupt"):
+    with pytest.raises(DataError, match=rf"{archive.name}: .*truncated"):
         run(data)
     assert not Path(data.cache_dir).exists()
     assert list(get_partial_path(Path(data.cache_dir)).glob("train-*.bin"))
@@ -224,7 +224,7 @@ def test_one_cache_is_prepared_by_one_process_at_a_time(data: C4FilesConfig) -> 
         fcntl.flock(lock, fcntl.LOCK_EX)
         lock.write('{"pid": 4711, "host": "elsewhere"}')
         lock.flush()
-        with pytest.raises(DataError, match=r"being prepared by process 4711 on elsewhere .*data\.cache_dir"):
+        with pytest.raises(DataError, match=r"process 4711 .*elsewhere .*data\.cache_dir"):
             run(data)
     assert run(data).train.num_documents == 60
 

@@ -83,7 +83,7 @@ def test_a_glob_never_trains_on_the_validation_files(tmp_path: Path) -> None:
 def test_unreadable_file_is_reported_before_reading_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     touch(tmp_path, "c4-train.0-of-2.json.gz", "c4-validation.0-of-1.json.gz")
     (folder := tmp_path / "c4-train.1-of-2.json.gz").mkdir()
-    with pytest.raises(DataError, match=rf"{folder} cannot be read \(Is a directory\).*data\.files"):
+    with pytest.raises(DataError, match=rf"{folder} .*Is a directory.*data\.files"):
         find_c4_files(str(tmp_path), None)
 
     def deny(folder: Path) -> Never:

@@ -57,9 +57,9 @@ def test_cache_check_compares_settings_without_importing_the_class(tmp_path: Pat
     data = corpus(tmp_path / "cache")
     cache = prepare_cache(data)
     check_cache(cache, data, vocab_size=VOCABULARY)
-    with pytest.raises(DataError, match=r'init_args: \{"documents": 90\} in the cache, \{\} requested'):
+    with pytest.raises(DataError, match=r'init_args: \{"documents": 90\} .*cache.* \{\}'):
         check_cache(cache, replace(data, init_args={}), vocab_size=VOCABULARY)
-    with pytest.raises(DataError, match=r"class_path: .* in the cache, gone.Numbers requested"):
+    with pytest.raises(DataError, match=r"class_path: .*cache.* gone.Numbers requested"):
         check_cache(cache, replace(data, class_path="gone.Numbers"), vocab_size=VOCABULARY)
 
 

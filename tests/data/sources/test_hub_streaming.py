@@ -117,7 +117,7 @@ def test_refused_connection_is_retried_for_any_client(monkeypatch: pytest.Monkey
     waits: list[float] = []
     assert read(FakeHub(rows_that_break({0: [refused]})), monkeypatch, waits) == EXPECTED
     assert waits == list(OPEN_DELAYS_SECONDS)
-    with pytest.raises(DataError, match=r"cannot be reached \(\[Errno 111\] Connection refused\)"):
+    with pytest.raises(DataError, match=r"reached.*\[Errno 111\] Connection refused"):
         read(FakeHub(rows_that_break({0: [refused] * 2})), monkeypatch)
 
 

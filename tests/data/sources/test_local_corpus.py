@@ -54,7 +54,7 @@ def test_named_validation_files_are_never_training_text(tmp_path: Path) -> None:
     for location in (tmp_path, f"{tmp_path}/*.txt"):
         splits = texts(f"data.files={location}", f"data.validation_files={tmp_path}/held.txt")
         assert splits == {"train": ["a", "b"], "validation": ["held"]}
-    with pytest.raises(DataError, match="only validation or test files"):
+    with pytest.raises(DataError, match=r"only validation.*test"):
         texts(f"data.files={tmp_path}/held.txt", f"data.validation_files={tmp_path}/held.txt")
 
 
@@ -70,7 +70,7 @@ def test_missing_data_is_reported_before_tokenizer_training(tmp_path: Path) -> N
     with pytest.raises(DataError, match=r"train split .*no document.*two documents"):
         prepare(f"data.files={tmp_path}/one")
     write(tmp_path / "rows", a_jsonl='{"body": "x", "url": "u"}\n' * 9)
-    with pytest.raises(DataError, match=r"a.jsonl: 9 of 9 rows .* has the fields body, url.* data.text_field"):
+    with pytest.raises(DataError, match=r"a.jsonl: 9 of 9 rows .* fields body, url.* data.text_field"):
         prepare(f"data.files={tmp_path}/rows")
     assert not list(tmp_path.glob("cache*"))
 

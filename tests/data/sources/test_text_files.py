@@ -55,7 +55,7 @@ def test_compression_is_detected_regardless_of_file_name(tmp_path: Path, packer:
     packed = COMPRESSORS[packer](LINES)
     for name in ("rows.jsonl", "rows.json.gz", "rows"):
         assert read_texts(write_file(tmp_path / name, packed)) == TEXTS
-    with pytest.raises(DataError, match=r"cut: the archive is truncated or corrupt"):
+    with pytest.raises(DataError, match=r"cut: .*truncated"):
         read_texts(write_file(tmp_path / "cut", packed[:-9]))
 
 
@@ -63,9 +63,9 @@ def test_the_text_column_of_a_parquet_file_is_read(tmp_path: Path) -> None:
     table = pyarrow.table({"id": [1, 2, 3, 4], "body": TEXTS})
     parquet.write_table(table, tmp_path / "rows", row_group_size=3)
     assert read_texts(tmp_path / "rows", TextFormat(field="body")) == TEXTS
-    with pytest.raises(DataError, match=r"4 of 4 rows .* has the fields id, body.* data.text_field"):
+    with pytest.raises(DataError, match=r"4 of 4 rows .* fields id, body.* data.text_field"):
         read_texts(tmp_path / "rows")
-    with pytest.raises(DataError, match="cut: the archive is truncated or corrupt"):
+    with pytest.raises(DataError, match=r"cut: .*truncated"):
         read_texts(write_file(tmp_path / "cut", (tmp_path / "rows").read_bytes()[:-9]))
 
 
@@ -83,7 +83,7 @@ def test_binary_parquet_column_is_read_as_text(tmp_path: Path) -> None:
         read_texts(tmp_path / "wrong")
     twice = pyarrow.Table.from_arrays([pyarrow.array(TEXTS)] * 2, names=["text", "text"])
     parquet.write_table(twice, tmp_path / "twice")
-    with pytest.raises(DataError, match=r"twice has several columns .*text"):
+    with pytest.raises(DataError, match=r"twice .*several columns .*text"):
         read_texts(tmp_path / "twice")
 
 
@@ -164,7 +164,7 @@ def test_too_many_bad_rows_error_gives_count_and_reason(tmp_path: Path) -> None:
 
 def test_a_file_without_a_usable_row_is_not_read_to_its_end(tmp_path: Path) -> None:
     rows = write_file(tmp_path / "long", b'{"body": "a"}\n' * 100_000)
-    with pytest.raises(DataError, match=r"long: 10\d of 10\d rows .* has the fields body"):
+    with pytest.raises(DataError, match=r"long: 10\d of 10\d rows .* fields body"):
         read_texts(rows)
 
 

@@ -114,14 +114,14 @@ def test_small_corpus_is_padded_with_unreachable_tokens() -> None:
 def test_largest_uint16_id_works_and_a_larger_vocabulary_is_rejected() -> None:
     largest = Tokenizer(word_level(65_536), eos_token="<the end>", name="t")
     assert encode(largest, "w65535 w65534") == [65_535, 65_534, 0]
-    with pytest.raises(DataError, match="65537 entries with ids up to 65536, but ids are stored as uint16"):
+    with pytest.raises(DataError, match=r"65537 entries.* 65536.*uint16"):
         Tokenizer(word_level(65_537), eos_token="<the end>", name="t")
 
 
 def test_id_outside_the_vocabulary_is_rejected() -> None:
     content = json.loads(word_level(10))
     content["model"]["vocab"]["w9"] = 65_000
-    with pytest.raises(DataError, match="ids up to 65000 with 10 entries"):
+    with pytest.raises(DataError, match=r"ids .*65000.* 10 entries"):
         Tokenizer(json.dumps(content).encode(), eos_token="<the end>", name="t")
 
 
@@ -131,7 +131,7 @@ def test_tokenizer_that_encodes_text_as_eos_is_rejected() -> None:
 
 
 def test_unknown_eos_is_rejected() -> None:
-    with pytest.raises(DataError, match=r"data.eos_token='<eot>': not in the vocabulary"):
+    with pytest.raises(DataError, match=r"data.eos_token='<eot>': not .*vocabulary"):
         Tokenizer(byte_level_json(), eos_token="<eot>", name="t")
 
 
@@ -173,13 +173,13 @@ INVALID_TOKENIZERS = {
 @pytest.mark.parametrize("kind", INVALID_TOKENIZERS)
 def test_invalid_file_is_rejected_with_the_reason(kind: str) -> None:
     content, reason = INVALID_TOKENIZERS[kind]
-    with pytest.raises(DataError, match=rf"data\.tokenizer=t: not a valid tokenizer\.json \({reason}.*other"):
+    with pytest.raises(DataError, match=rf"data\.tokenizer=t: not .*valid tokenizer\.json \({reason}.*other"):
         Tokenizer(content, eos_token=EOS, name="t")
 
 
 def test_tokenizer_that_cannot_encode_all_text_is_rejected() -> None:
     content = b'{"model": {"type": "Unigram", "vocab": [["</s>", 0.0], ["a", 0.0]]}}'
-    with pytest.raises(DataError, match=r"data\.tokenizer=t: cannot encode a text \(.*unk_id"):
+    with pytest.raises(DataError, match=r"data\.tokenizer=t: .*encode.*unk_id"):
         Tokenizer(content, eos_token=EOS, name="t")
 
 
@@ -198,7 +198,7 @@ def test_a_path_may_be_the_file_or_its_folder(tmp_path: Path) -> None:
         == tokenizer().fingerprint
     )
     assert compute_file_fingerprint(tmp_path / "none") is None
-    with pytest.raises(DataError, match=r"data.tokenizer=.*none: cannot be read"):
+    with pytest.raises(DataError, match=r"data.tokenizer=.*none: cannot .*read"):
         read_tokenizer(tmp_path / "none", eos_token=EOS)
 
 

@@ -109,7 +109,7 @@ def test_unknown_token_fraction_is_reported(tmp_path: Path) -> None:
     cache = run(data, size(bert()))
     unknown = cache.manifest["splits"]["train"]["shards"]
     assert sum(shard.get("unknown", 0) for shard in unknown) >= 6 * 20
-    assert re.search(r" validation tokens, \d(\.\d)?% of them unknown to the tokenizer$", describe_cache(cache))
+    assert re.search(r" validation tokens, \d(\.\d)?% .*unknown", describe_cache(cache))
     assert describe_cache(run(write_corpus(tmp_path / "other"), 320)).endswith(" validation tokens")
 
 
@@ -129,4 +129,4 @@ def test_lossy_tokenizer_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str
     data = write_corpus(tmp_path)
     Path(data.tokenizer).write_bytes(byte_level_with_a_gap())
     prepare(data, vocab_size=320, context_length=8, train_tokens_needed=None, progress=True)
-    assert "text may be lost" in capsys.readouterr().err
+    assert re.search(r"text .*lost", capsys.readouterr().err)

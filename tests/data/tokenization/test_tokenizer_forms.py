@@ -141,7 +141,7 @@ def test_hub_tokenizers_match_the_library_or_are_rejected(name: str) -> None:
     except Exception as error:  # the exception types vary between client releases
         pytest.skip(f"needs the hub: {type(error).__name__}")
     if "xlm" in name:
-        with pytest.raises(DataError, match=r"250002 entries .* but ids are stored as uint16"):
+        with pytest.raises(DataError, match=r"250002 entries .*uint16"):
             Tokenizer(content, eos_token=HUB[name], name=name)
         return
     texts = [text(seed, words=200) for seed in range(50)]

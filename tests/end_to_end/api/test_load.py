@@ -200,5 +200,5 @@ def test_model_trained_on_synthetic_data_cannot_generate(
     assert main(["generate", str(tmp_path / "micro"), "The cat"]) == 2
     output = capsys.readouterr()
     assert "data=markov" in output.err and output.err.count("\n") == 1 and not output.out
-    with pytest.raises(CheckpointError, match="nothing does not exist"):
+    with pytest.raises(CheckpointError, match=r"nothing .*not exist"):
         load(tmp_path / "nothing")

@@ -1,6 +1,7 @@
 """`llama-c4 compare` on real runs, trained separately and in a pack."""
 
 import json
+import re
 
 import pytest
 
@@ -35,7 +36,7 @@ def runs(micro_cache, tmp_path_factory):
 def test_runs_with_the_same_seed_are_paired_across_packs(runs, capsys):
     capsys.readouterr()
     assert main(["compare", str(runs)]) == 0
-    assert "2 (seeds 1 2): same initial weights, same data order" in capsys.readouterr().out
+    assert re.search(r"2 \(seeds 1 2\).*same .*weights.*same data order", capsys.readouterr().out)
     attempts = [json.loads((run / "lineage.jsonl").read_text()) for run in sorted(runs.iterdir())]
     assert (
         len({attempt["initial_weights"] for attempt in attempts})

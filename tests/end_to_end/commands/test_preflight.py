@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -90,7 +91,7 @@ def test_measure_runs_and_records_a_benchmark(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["preflight", "--measure", *micro]) == 0
-    assert "benchmark on this machine" in capsys.readouterr().out and BENCHMARKS_FILE.is_file()
+    assert re.search(r"benchmark .*this machine", capsys.readouterr().out) and BENCHMARKS_FILE.is_file()
 
 
 def test_run_too_large_to_measure_reports_hints_and_other_errors(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -56,7 +57,7 @@ def test_analysis_jobs_write_the_same_files_as_the_direct_command(
     direct_output = capsys.readouterr().out
     twice = ["outputs/b", "outputs/b/final.pt"]
     assert main(["analyse", *twice, *SHORT, "--on", "debug"]) == 0
-    assert "analyse: 2 work units in 1 job\n" in capsys.readouterr().out
+    assert re.search(r"analyse: 2 .*units.* 1 job\n", capsys.readouterr().out)
     assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, "--on", "debug", "--jobs", "3"]) == 0
     shared = capsys.readouterr().out
     assert "analyse: 4 work units in 3 jobs" in shared

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import html
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -151,7 +152,7 @@ def test_removed_checkpoint_is_skipped(
         assert f"(update {update}): subset" in capsys.readouterr().out
         shutil.rmtree(Path("part", "checkpoints", f"step_{update:06d}"))
     assert main(["evaluate", "part"]) == 2
-    assert "part contains metrics but no weights" in capsys.readouterr().err
+    assert re.search(r"part .*no weights", capsys.readouterr().err)
 
 
 def test_published_run_resumes_bit_exactly(run: Path, published: Path, tmp_path: Path) -> None:

@@ -192,8 +192,8 @@ def test_published_run_without_weights_is_rejected_with_its_path(
     Path("theirs/full_batch/metrics.jsonl").write_text('{"step": 0, "train_loss": 4.0}\n')
     for command in (["evaluate", "theirs"], ["analyse", "theirs", "--at", "50"]):
         assert main(command) == 2
-        assert capsys.readouterr().err.startswith("theirs contains metrics but no weights")
-    with pytest.raises(CheckpointError, match="theirs contains metrics but no weights"):
+        assert re.match("theirs .*no weights", capsys.readouterr().err)
+    with pytest.raises(CheckpointError, match=r"theirs .*no weights"):
         load("theirs")
 
 

@@ -72,7 +72,7 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
     first, second = sorted(Path("runs/sweeps").rglob("configs/00?.yaml"))
     write_run(load_config(first), 3.0)
     (folder,) = Path("runs/sweeps").glob("slurm-*")
-    slurm.says("squeue", row(folder, "1_0", "RUNNING") + row(folder, "1_1", "RUNNING"))
+    slurm.set_output("squeue", row(folder, "1_0", "RUNNING") + row(folder, "1_1", "RUNNING"))
     assert main(command) == 0 and len(slurm.scripts()) == 1
     write_run(load_config(second), "diverged")
     assert main(command) == 0

@@ -24,7 +24,7 @@ from llama_c4.launch.slurm.sbatch import build_arguments, build_options
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.lab_files import LAB_FILES, OVERRIDES, lab, write_config
 from tests.launch.slurm.test_fake_slurm import fake
-from tests.launch.stages import run, stage_of
+from tests.launch.stages import make_stage, run
 
 __all__ = ["fake", "lab"]
 pytestmark = pytest.mark.usefixtures("lab")
@@ -77,7 +77,7 @@ def read_lab(*overrides):
 
 
 def build_stage(resources, num_jobs=3, call="note", **changes):
-    return dataclasses.replace(stage_of("a", num_jobs, call), resources=resources, **changes)
+    return dataclasses.replace(make_stage("a", num_jobs, call), resources=resources, **changes)
 
 
 @pytest.mark.parametrize(("setting", "expected"), SCRIPT_LINES.items())
@@ -208,7 +208,7 @@ def test_settings_win_over_sbatch_variables_and_dependencies_combine(fake, monke
     first = build_stage(resources, 1)
     SlurmCluster().submit(Path("sweep"), [first])
     assert [name for name in fake.variables("sbatch") if name.startswith("SBATCH")] == ["SBATCH_ACCOUNT"]
-    fake.says("squeue", f"1|RUNNING|None|{read_manifest(Path('sweep'))[0].name}\n")
+    fake.set_output("squeue", f"1|RUNNING|None|{read_manifest(Path('sweep'))[0].name}\n")
     SlurmCluster().submit(Path("sweep"), [first, build_stage(resources, name="b", after=("a",))])
     assert [script["dependency"] for script in fake.scripts()] == ["afterok:77", "afterany:1,afterok:77"]
 
@@ -227,7 +227,7 @@ def test_max_num_timeout_counts_only_timeouts(fake):
     SlurmCluster().submit(Path("sweep"), [build_stage(read("max_num_timeout=1"), 1)])
     exceeded = []
     for minutes, preempted in [(0, "None"), (58, "None"), (10, "None"), (58, "2026-01-01T00:00:00"), (57, "None")]:
-        fake.says("scontrol", f"JobId=1 RunTime=00:{minutes:02d}:00 TimeLimit=01:00:00 PreemptTime={preempted}")
+        fake.set_output("scontrol", f"JobId=1 RunTime=00:{minutes:02d}:00 TimeLimit=01:00:00 PreemptTime={preempted}")
         exceeded.append(
             "max_num_timeout=1" in record_timeout_and_check_limit(begin(Path("sweep"), "a", 0, job="1"), "1")
         )

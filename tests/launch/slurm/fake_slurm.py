@@ -42,7 +42,7 @@ class FakeSlurm:
             path.write_text(SCRIPT.format(folder=self.folder))
             path.chmod(0o755)
 
-    def says(self, name: str, text: str) -> None:
+    def set_output(self, name: str, text: str) -> None:
         """Set the output of a command."""
         (self.folder / f"{name}.out").write_text(text)
 

@@ -25,7 +25,7 @@ from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.launch.slots import GO, HALF, STEPS, rows
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.configuration import ANOTHER, CLUSTER, CPUS
-from tests.launch.stages import kinds, run, stage_of, states, wait_until
+from tests.launch.stages import kinds, make_stage, run, states, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
@@ -92,7 +92,7 @@ def test_interrupted_runs_resume_without_missing_or_duplicate_rows(
     ]
     for name in (*partitions, "alone"):
         (tmp_path / f"{name}.yaml").write_text(to_yaml(compose_config([*overrides, f"run.name={name}"])))
-    stages = [stage_of(name, 1, "trains", partition=name, cpus=CPUS) for name in partitions]
+    stages = [make_stage(name, 1, "trains", partition=name, cpus=CPUS) for name in partitions]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: all(rows(tmp_path, name, 0) == ["waits"] for name in partitions))
     slurm.preempt()
@@ -117,10 +117,10 @@ def test_a_failed_job_shows_in_sacct_and_cancels_its_dependents(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
     stages = [
-        stage_of("runs", 2, "one_fails"),
-        stage_of("selects", 1, "note", after=("runs",)),
-        stage_of("needs", 2, "note", after=("runs",), condition="succeeded"),
-        stage_of("last", 1, "note", after=("needs",), condition="succeeded"),
+        make_stage("runs", 2, "one_fails"),
+        make_stage("selects", 1, "note", after=("runs",)),
+        make_stage("needs", 2, "note", after=("runs",), condition="succeeded"),
+        make_stage("last", 1, "note", after=("needs",), condition="succeeded"),
     ]
     results = run(cluster, tmp_path, stages)
     assert results == {
@@ -139,7 +139,7 @@ def test_a_failed_job_shows_in_sacct_and_cancels_its_dependents(
 def test_cancelled_and_killed_jobs_are_reported_and_resubmitted(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
-    stages = [stage_of("a", 2, "steps"), stage_of("killed", 1, "steps")]
+    stages = [make_stage("a", 2, "steps"), make_stage("killed", 1, "steps")]
     keys = [("a", 0), ("a", 1), ("killed", 0)]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: all(len(rows(tmp_path, *key)) == HALF for key in keys))
@@ -161,7 +161,7 @@ def test_cancelled_and_killed_jobs_are_reported_and_resubmitted(
 
 
 def test_cancel_ends_running_and_pending_jobs(cluster: SlurmCluster, tmp_path: Path) -> None:
-    stages = [stage_of("a", 2, "steps", parallel=1), stage_of("b", 1, "note", after=("a",))]
+    stages = [make_stage("a", 2, "steps", parallel=1), make_stage("b", 1, "note", after=("a",))]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: len(rows(tmp_path, "a", 0)) == HALF)
     cluster.cancel(tmp_path, stages)
@@ -171,7 +171,7 @@ def test_cancel_ends_running_and_pending_jobs(cluster: SlurmCluster, tmp_path: P
 
 
 def test_a_job_fails_at_its_restart_limit(slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path) -> None:
-    stages = [stage_of("a", 1, "steps", restarts=0)]
+    stages = [make_stage("a", 1, "steps", restarts=0)]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: len(rows(tmp_path, "a", 0)) == HALF)
     slurm.run("scancel", "--signal=USR2", read_manifest(tmp_path)[0].job or "")
@@ -194,7 +194,7 @@ def test_a_signal_before_python_starts_does_not_kill_the_job(
     python = tmp_path / "python"
     python.write_text(SLOW_PYTHON.format(folder=tmp_path, python=sys.executable))
     python.chmod(0o755)
-    stages = [stage_of("a", 1, "note", python=str(python))]
+    stages = [make_stage("a", 1, "note", python=str(python))]
     cluster.submit(tmp_path, stages)
     wait_until((tmp_path / "begun").exists)
     slurm.run("scancel", "--signal=USR2", read_manifest(tmp_path)[0].job or "")
@@ -205,7 +205,7 @@ def test_a_signal_before_python_starts_does_not_kill_the_job(
 
 def test_the_output_of_a_job_that_died_in_setup_is_referenced(cluster: SlurmCluster, tmp_path: Path) -> None:
     setup = ["echo no module >&2; exit 3"]
-    stages = [stage_of("a", 1, "note", setup=setup), stage_of("b", 2, "note", setup=setup)]
+    stages = [make_stage("a", 1, "note", setup=setup), make_stage("b", 2, "note", setup=setup)]
     assert run(cluster, tmp_path, stages) == {"a": ["failed"], "b": ["failed"] * 2}
     logs = [Path(status.reason.partition("; see ")[2]) for status in cluster.read_statuses(tmp_path, stages)]
     assert [log.read_text() for log in logs] == ["no module\n"] * 3
@@ -219,7 +219,7 @@ def test_jobs_that_would_be_rejected_or_never_start_are_reported(slurm: TestClus
         "too long": {"partition": "short", "time": "10"},
         "fine": {"partition": "short", "time": "5"},
     }
-    results = cluster.check_stages([stage_of(name, 1, "note", **request) for name, request in requests.items()])
+    results = cluster.check_stages([make_stage(name, 1, "note", **request) for name, request in requests.items()])
     slurm.run("scontrol", "delete", "partitionname=short")
     assert [line.partition(": ")[0] for line in results] == list(requests)[:3]
     assert "nvalid partition" in results[0] and "not available" in results[1] and "short allows 00:05:00" in results[2]
@@ -231,7 +231,7 @@ SUBMIT = """
 import os, sys
 from pathlib import Path
 from llama_c4.launch.slurm import cluster, scheduler, submitit_adapter
-from tests.launch.stages import stage_of
+from tests.launch.stages import make_stage
 
 def die(*_, **__):
     os._exit(9)
@@ -243,7 +243,7 @@ def after(function):
     return both
 
 point, folder = sys.argv[1], Path(sys.argv[2])
-stages = [stage_of("a", 2, "note"), stage_of("b", 1, "note", after=("a",))]
+stages = [make_stage("a", 2, "note"), make_stage("b", 1, "note", after=("a",))]
 if point == "before sbatch":
     submitit_adapter.submit_held = die
 elif point == "sbatch":
@@ -262,7 +262,7 @@ POINTS = ("before sbatch", "sbatch", "release", "second stage")
 def test_every_job_is_submitted_once_wherever_the_submitter_dies(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
-    stages = [stage_of("a", 2, "note"), stage_of("b", 1, "note", after=("a",))]
+    stages = [make_stage("a", 2, "note"), make_stage("b", 1, "note", after=("a",))]
     folders = {point: tmp_path / point for point in POINTS}
     for folder in folders.values():
         folder.mkdir()
@@ -287,7 +287,7 @@ def partition(slurm: TestCluster, folder: Path, number: int) -> str:
 def test_settings_override_sbatch_defaults_and_squeue_filters_hide_no_job(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stages = [stage_of("default", 1, "steps"), stage_of("typed", 1, "steps", partition="main")]
+    stages = [make_stage("default", 1, "steps"), make_stage("typed", 1, "steps", partition="main")]
     for name, value in {"SBATCH_PARTITION": "low", "SBATCH_WAIT": "1", "SQUEUE_PARTITION": "lowhard"}.items():
         monkeypatch.setenv(name, value)
     cluster.submit(tmp_path, stages)
@@ -300,7 +300,7 @@ def test_jobs_on_a_remote_cluster_are_released_listed_and_cancelled(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slurm.start_another()
-    stages = [stage_of("a", 2, "note"), stage_of("b", 1, "note", after=("a",))]
+    stages = [make_stage("a", 2, "note"), make_stage("b", 1, "note", after=("a",))]
     monkeypatch.setenv("SLURM_CLUSTERS", f"{ANOTHER},{CLUSTER}")
     cluster.submit(tmp_path, stages)
     monkeypatch.delenv("SLURM_CLUSTERS")
@@ -315,7 +315,7 @@ def test_jobs_on_a_remote_cluster_are_released_listed_and_cancelled(
 
 
 def test_jobs_submitted_from_a_job_do_not_inherit_its_allocation(cluster: SlurmCluster, tmp_path: Path) -> None:
-    outer, inner = [stage_of("outer", 1, "submits", cpus=1, mem="300M")], [stage_of("inner", 2, "note")]
+    outer, inner = [make_stage("outer", 1, "submits", cpus=1, mem="300M")], [make_stage("inner", 2, "note")]
     assert run(cluster, tmp_path, outer) == {"outer": ["succeeded"]}
     cluster.wait(tmp_path / "inner", inner)
     assert states(cluster, tmp_path / "inner", inner) == {"inner": ["succeeded"] * 2}
@@ -337,7 +337,7 @@ def test_a_job_gets_its_cores_gpus_variables_and_log_file(
         "environment": {machine: {"HERE": "it's 1"}, other: {"HERE": "no"}, "any": {"EVERYWHERE": 2}},
     }
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", f"{tempfile.gettempdir()}/of this process")
-    stages = [stage_of("a", 2, "environment", **options)]
+    stages = [make_stage("a", 2, "environment", **options)]
     assert run(cluster, folder, stages) == {"a": ["succeeded"] * 2}
     results = [json.loads(rows(folder, "a", slot)[0]) for slot in range(2)]
     expected = {"OMP_NUM_THREADS": "3", "FROM_SETUP": "it's 1", "EVERYWHERE": "2", "cwd": str(ROOT)}

@@ -11,7 +11,7 @@ from llama_c4.launch.slurm.cpu_share import add_cpu_share
 from llama_c4.launch.slurm.limits import check_stages
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
-from tests.launch.stages import stage_of
+from tests.launch.stages import make_stage
 
 __all__ = ["fake"]  # a fixture
 # The mock returns all of this for every scontrol call.
@@ -44,24 +44,24 @@ NodeName=n4 CPUTot=256 ThreadsPerCore=1 Gres=(null)
 def test_cores_are_proportional_to_gpus_unless_set_elsewhere(
     resources: dict[str, object], environ: dict[str, str], cpus: int | None, fake: FakeSlurm
 ) -> None:
-    fake.says("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
-    assert add_cpu_share(stage_of("a", 1, "note", **resources).resources, environ, None).cpus == cpus
+    fake.set_output("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
+    assert add_cpu_share(make_stage("a", 1, "note", **resources).resources, environ, None).cpus == cpus
 
 
 def test_the_partition_limit_and_the_site_default_apply(fake: FakeSlurm) -> None:
-    requested = stage_of("a", 1, "note", gpus=2).resources
+    requested = make_stage("a", 1, "note", gpus=2).resources
     site = SITE.format(most="48", rule="(null)")
-    fake.says("scontrol", site)
+    fake.set_output("scontrol", site)
     assert add_cpu_share(requested, {}, None).cpus == 24
-    fake.says("scontrol", f"{site}JobDefaults             = DefCpuPerGPU=8\n")
+    fake.set_output("scontrol", f"{site}JobDefaults             = DefCpuPerGPU=8\n")
     assert add_cpu_share(requested, {}, None) == requested
     fake.fails("scontrol", "no answer")
     assert add_cpu_share(requested, {}, None) == requested
 
 
 def test_the_cpu_share_is_used_for_the_check_and_the_submission(fake: FakeSlurm, tmp_path: Path) -> None:
-    fake.says("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
-    stage = stage_of("a", 1, "note", gpus=2)
+    fake.set_output("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
+    stage = make_stage("a", 1, "note", gpus=2)
     fake.fails("test-only", "sbatch: error: QOSMaxCpuPerJobLimit")
     (error,) = check_stages([stage])
     assert error.startswith("a: ") and all(

@@ -22,7 +22,7 @@ from llama_c4.launch.slurm.requeue import requeue
 from llama_c4.launch.stages import SlotState, Stage
 from tests.launch.slots import rows
 from tests.launch.slurm.fake_slurm import FakeSlurm
-from tests.launch.stages import stage_of, states
+from tests.launch.stages import make_stage, states
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSlurm:
     (tmp_path / "bin").mkdir()
     slurm = FakeSlurm(tmp_path / "bin")
     slurm.install()
-    slurm.says("scontrol", "MaxArraySize            = 4\n")
+    slurm.set_output("scontrol", "MaxArraySize            = 4\n")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setattr(scheduler, "PAUSE_SECONDS", 0)
     return slurm
@@ -57,7 +57,7 @@ def row(folder: Path, job: str, state: str, reason: str = "None", *, number: int
 
 
 def test_a_large_stage_is_split_into_arrays_within_its_parallel_limit(fake: FakeSlurm, folder: Path) -> None:
-    SlurmCluster().submit(folder, [stage_of("a", 10, "note", parallel=2)])
+    SlurmCluster().submit(folder, [make_stage("a", 10, "note", parallel=2)])
     arrays = [(s["array"], s.get("dependency")) for s in fake.scripts()]
     assert arrays == [("0-3%1", None), ("0-3%1", None), ("0-1%1", "afterany:1")]
     assert [s.slots for s in read_manifest(folder)] == [(0, 1, 2, 3), (4, 5, 6, 7), (8, 9)]
@@ -66,11 +66,11 @@ def test_a_large_stage_is_split_into_arrays_within_its_parallel_limit(fake: Fake
 
 
 def test_only_the_given_settings_are_passed_to_sbatch(fake: FakeSlurm, folder: Path) -> None:
-    SlurmCluster().submit(folder, [stage_of("a", 2, "note")])
+    SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
     optional = {"account", "partition", "qos", "constraint", "gpus-per-node", "cpus-per-task", "mem", "time", "wckey"}
     assert not optional & set(fake.scripts()[0])
     requested = {"account": "lab", "qos": "high", "constraint": "a100", "mem": "16G", "time": "1-00:00:00", "gpus": 2}
-    SlurmCluster().submit(folder, [stage_of("b", 2, "note", signal_seconds=300, **requested)])
+    SlurmCluster().submit(folder, [make_stage("b", 2, "note", signal_seconds=300, **requested)])
     options = fake.scripts()[1]
     assert options["signal"] == "USR2@300" and options["gpus-per-node"] == "2" and options["time"] == "1-00:00:00"
     assert (options["account"], options["qos"], options["constraint"], options["mem"]) == ("lab", "high", "a100", "16G")
@@ -90,29 +90,29 @@ def test_arrays_cover_every_job_once_within_the_parallel_limit(num_slots: int, p
 
 def test_the_smaller_array_size_limit_applies(fake: FakeSlurm, folder: Path) -> None:
     parameters = "SchedulerParameters = bf_interval=2,max_array_tasks=3,defer\n"
-    fake.says("scontrol", f"MaxArraySize            = 1001\n{parameters}")
-    SlurmCluster().submit(folder, [stage_of("a", 7, "note")])
+    fake.set_output("scontrol", f"MaxArraySize            = 1001\n{parameters}")
+    SlurmCluster().submit(folder, [make_stage("a", 7, "note")])
     assert [s.get("array") for s in fake.scripts()] == ["0-2%3", "0-2%3", None]
 
 
 def test_the_default_array_size_applies_if_scontrol_fails(fake: FakeSlurm, folder: Path) -> None:
     fake.fails("scontrol", "Unable to contact slurm controller")
-    SlurmCluster().submit(folder, [stage_of("a", 10, "note")])
+    SlurmCluster().submit(folder, [make_stage("a", 10, "note")])
     assert [s["array"] for s in fake.scripts()] == ["0-9%10"]
 
 
 def test_stages_depend_on_the_jobs_of_earlier_stages(fake: FakeSlurm, folder: Path) -> None:
     stages = [
-        stage_of("a", 3, "note"),
-        stage_of("b", 1, "note", after=("a",)),
-        stage_of("c", 2, "note", after=("a", "b"), condition="succeeded"),
+        make_stage("a", 3, "note"),
+        make_stage("b", 1, "note", after=("a",)),
+        make_stage("c", 2, "note", after=("a", "b"), condition="succeeded"),
     ]
 
     def submit(count: int) -> None:
         SlurmCluster().submit(folder, stages[:count])
         submissions = read_manifest(folder)
         jobs = [(s.format_job_id(slot), s.name) for s in submissions for slot in s.slots]
-        fake.says("squeue", "".join(f"{job}|PENDING|Dependency|{name}\n" for job, name in jobs))
+        fake.set_output("squeue", "".join(f"{job}|PENDING|Dependency|{name}\n" for job, name in jobs))
 
     for count in (1, 2, 3):
         submit(count)
@@ -121,13 +121,13 @@ def test_stages_depend_on_the_jobs_of_earlier_stages(fake: FakeSlurm, folder: Pa
 
 
 def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: Path) -> None:
-    a, b = stage_of("a", 3, "note"), stage_of("b", 1, "note", after=("a",), condition="succeeded")
+    a, b = make_stage("a", 3, "note"), make_stage("b", 1, "note", after=("a",), condition="succeeded")
     SlurmCluster().submit(folder, [a])
     record(folder, "a", 0, "succeeded")
     record(folder, "a", 1, "failed")
-    fake.says("squeue", row(folder, "1_2", "RUNNING"))
+    fake.set_output("squeue", row(folder, "1_2", "RUNNING"))
     SlurmCluster().submit(folder, [a])
-    fake.says("squeue", row(folder, "1_2", "RUNNING") + row(folder, "2", "PENDING", number=1))
+    fake.set_output("squeue", row(folder, "1_2", "RUNNING") + row(folder, "2", "PENDING", number=1))
     SlurmCluster().submit(folder, [a, b])
     assert [s.get("array") for s in fake.scripts()] == ["0-2%3", None, None]
     assert fake.scripts()[2]["dependency"] == "afterok:1_2:2"
@@ -137,7 +137,7 @@ def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: 
 
 
 def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) -> None:
-    stages = [stage_of("a", 2, "note")]
+    stages = [make_stage("a", 2, "note")]
     make_folders(folder, "a")
     record_submitting(
         folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", source_hash="")
@@ -154,32 +154,32 @@ def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) 
 def test_a_rejection_quotes_sbatch_and_can_be_retried(fake: FakeSlurm, folder: Path) -> None:
     fake.fails("sbatch", "sbatch: error: invalid partition specified: nope")
     with pytest.raises(TrainingError, match="invalid partition specified: nope"):
-        SlurmCluster().submit(folder, [stage_of("a", 2, "note")])
+        SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
     assert [s.step for s in read_manifest(folder)] == ["abandoned"]
-    SlurmCluster().submit(folder, [stage_of("a", 2, "note")])
+    SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
     assert [s.step for s in read_manifest(folder)] == ["abandoned", "submitted"]
 
 
 def test_an_unreleased_array_is_cancelled_and_resubmitted(fake: FakeSlurm, folder: Path) -> None:
-    stages = [stage_of("a", 2, "note", max_array_size=10)]
+    stages = [make_stage("a", 2, "note", max_array_size=10)]
     fake.fails("scontrol", *["Unable to contact slurm controller"] * scheduler.MAX_ATTEMPTS)
     with pytest.raises(TrainingError, match="scontrol release failed"):
         SlurmCluster().submit(folder, stages)
     held = "".join(row(folder, f"1_{task}", "PENDING", "JobHeldUser") for task in range(2))
-    fake.says("squeue", held)
+    fake.set_output("squeue", held)
     SlurmCluster().submit(folder, stages)
     assert fake.calls("scancel") == ["1"] and len(fake.scripts()) == 2
     assert [(s.step, s.job) for s in read_manifest(folder)] == [("abandoned", None), ("submitted", "2")]
 
 
 def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: FakeSlurm, folder: Path) -> None:
-    stages = [stage_of("a", 10, "note"), stage_of("b", 1, "note", after=("a",))]
+    stages = [make_stage("a", 10, "note"), make_stage("b", 1, "note", after=("a",))]
     fake.fails("sbatch", "", "Job violates accounting/QOS policy")
     with pytest.raises(TrainingError) as caught:
         SlurmCluster().submit(folder, stages)
     assert "Job violates accounting/QOS policy" in str(caught.value)
     assert "a 4-9, b 0." in str(caught.value) and "llama-c4 jobs " in str(caught.value)
-    fake.says("squeue", "".join(row(folder, f"1_{task}", "PENDING", "Resources") for task in range(4)))
+    fake.set_output("squeue", "".join(row(folder, f"1_{task}", "PENDING", "Resources") for task in range(4)))
     SlurmCluster().submit(folder, stages)
     assert [(s.stage, s.slots) for s in read_manifest(folder) if s.step == "submitted"] == [
         ("a", (0, 1, 2, 3)),
@@ -190,10 +190,10 @@ def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: 
 
 
 def test_an_unconfirmed_submission_is_adopted(fake: FakeSlurm, folder: Path) -> None:
-    stages = [stage_of("a", 2, "note")]
+    stages = [make_stage("a", 2, "note")]
     make_folders(folder, "a")
     record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", source_hash=""))
-    fake.says("squeue", row(folder, "77_0", "RUNNING") + row(folder, "77_1", "PENDING", "Resources"))
+    fake.set_output("squeue", row(folder, "77_0", "RUNNING") + row(folder, "77_1", "PENDING", "Resources"))
     SlurmCluster().submit(folder, stages)
     assert fake.scripts() == [] and [(s.step, s.job) for s in read_manifest(folder)] == [("submitted", "77")]
     assert states(SlurmCluster(), folder, stages) == {"a": ["running", "pending"]}
@@ -204,7 +204,7 @@ def test_a_machine_without_slurm_is_rejected_before_anything_is_written(
 ) -> None:
     monkeypatch.setenv("PATH", str(folder))
     with pytest.raises(ConfigError, match=r"sbatch, srun, squeue, scontrol: not found"):
-        SlurmCluster().submit(folder, [stage_of("a", 2, "note")])
+        SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
     assert list(folder.iterdir()) == []
 
 
@@ -220,12 +220,12 @@ def outside(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
 
 
 def test_user_filters_hide_no_job(fake: FakeSlurm, folder: Path, outside: pytest.MonkeyPatch) -> None:
-    stages = [stage_of("a", 1, "note")]
+    stages = [make_stage("a", 1, "note")]
     for name in ("SQUEUE_PARTITION", "SQUEUE_FEDERATION", "SACCT_LOCAL", "SCANCEL_STATE", "SCONTROL_LOCAL"):
         outside.setenv(name, "1")
     SlurmCluster().submit(folder, stages)
     SlurmCluster().read_statuses(folder, stages)
-    fake.says("squeue", row(folder, "1", "REVOKED") + row(folder, "1", "RUNNING") + row(folder, "1", "REVOKED"))
+    fake.set_output("squeue", row(folder, "1", "REVOKED") + row(folder, "1", "RUNNING") + row(folder, "1", "REVOKED"))
     SlurmCluster().cancel(folder, stages)
     variables = [fake.variables(name) for name in ("squeue", "sacct", "scancel", "scontrol")]
     assert variables == [{"SQUEUE_FEDERATION": "1"}] * 4 and fake.calls("scancel") == ["1"]
@@ -256,7 +256,7 @@ def test_sbatch_defaults_apply_to_the_check_and_the_submission(
 ) -> None:
     for name, value in {**DEFAULTS, **IGNORED, **extra}.items():
         outside.setenv(name, value)
-    before, stages = dict(os.environ), [stage_of("a", 2, "note", **resources)]
+    before, stages = dict(os.environ), [make_stage("a", 2, "note", **resources)]
     assert SlurmCluster().check_stages(stages) == []
     SlurmCluster().submit(folder, stages)
     assert fake.variables("test-only") == fake.variables("sbatch") == expected and dict(os.environ) == before
@@ -265,16 +265,16 @@ def test_sbatch_defaults_apply_to_the_check_and_the_submission(
 def test_jobs_are_managed_on_the_cluster_they_were_submitted_to(
     fake: FakeSlurm, folder: Path, outside: pytest.MonkeyPatch
 ) -> None:
-    stages = [stage_of("a", 2, "note"), stage_of("b", 1, "note", after=("a",))]
+    stages = [make_stage("a", 2, "note"), make_stage("b", 1, "note", after=("a",))]
     outside.setenv("SLURM_CLUSTERS", "far,near")
     SlurmCluster().submit(folder, stages[:1])
     assert fake.variables("sbatch")["SBATCH_CLUSTERS"] == "far"
     outside.setenv("SLURM_CLUSTERS", "near")
-    fake.says("squeue", row(folder, "1_0", "RUNNING") + row(folder, "1_1", "RUNNING"))
+    fake.set_output("squeue", row(folder, "1_0", "RUNNING") + row(folder, "1_1", "RUNNING"))
     SlurmCluster().submit(folder, stages)  # a dependent job goes to its dependency's cluster
     assert fake.variables("sbatch")["SBATCH_CLUSTERS"] == "far" and len(fake.scripts()) == 2
     SlurmCluster().cancel(folder, stages[:1])
-    fake.says("squeue", "")
+    fake.set_output("squeue", "")
     SlurmCluster().read_statuses(folder, stages)
     calls = [call for name in ("squeue", "sacct", "scancel", "scontrol") for call in fake.calls(name)]
     assert [call for call in calls if not call.startswith("--clusters=far ")] == []
@@ -287,7 +287,7 @@ def test_jobs_are_managed_on_the_cluster_they_were_submitted_to(
 @pytest.fixture
 def single(fake: FakeSlurm, folder: Path) -> list[Stage]:
     """A submitted stage with one job."""
-    stages = [stage_of("a", 1, "note")]
+    stages = [make_stage("a", 1, "note")]
     SlurmCluster().submit(folder, stages)
     return stages
 
@@ -333,15 +333,15 @@ def test_the_record_takes_precedence_over_squeue_and_squeue_over_sacct(
 ) -> None:
     if recorded is not None:
         record(folder, "a", 0, recorded)
-    fake.says("squeue", "" if queued is None else row(folder, "1", queued))
-    fake.says("sacct", "" if accounted is None else f"1|{accounted}\n1.batch|FAILED\n1.0|CANCELLED\n")
+    fake.set_output("squeue", "" if queued is None else row(folder, "1", queued))
+    fake.set_output("sacct", "" if accounted is None else f"1|{accounted}\n1.batch|FAILED\n1.0|CANCELLED\n")
     assert state(folder, single) == expected
 
 
 def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: Path, single: list[Stage]) -> None:
     record(folder, "a", 0, "running")
     fake.fails("squeue", "Unable to contact slurm controller")
-    fake.says("sacct", "1|PREEMPTED\n")  # ends one attempt; the next may be queued
+    fake.set_output("sacct", "1|PREEMPTED\n")  # ends one attempt; the next may be queued
     (status,) = SlurmCluster().read_statuses(folder, single)
     assert status.state == "unknown" and "squeue" in status.reason
 
@@ -356,10 +356,10 @@ def test_waiting_follows_a_preempted_job_to_its_end(
     slurm_states = iter(["COMPLETING", "PENDING", "RUNNING", "COMPLETED"])
 
     def advance(_: float) -> None:
-        fake.says("squeue", row(folder, "1", next(slurm_states)))
+        fake.set_output("squeue", row(folder, "1", next(slurm_states)))
 
     record(folder, "a", 0, "stopped")
-    fake.says("squeue", row(folder, "1", "RUNNING"))
+    fake.set_output("squeue", row(folder, "1", "RUNNING"))
     monkeypatch.setattr("llama_c4.launch.slurm.cluster.time", SimpleNamespace(sleep=advance, monotonic=time.monotonic))
     SlurmCluster().wait(folder, single)
     assert capsys.readouterr().out.splitlines() == ["1 running", "1 stopped", "1 running", "1 succeeded"]
@@ -375,7 +375,7 @@ def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
     fake: FakeSlurm, folder: Path, single: list[Stage]
 ) -> None:
     record(folder, "a", 0, "running")
-    fake.says("squeue", row(folder, "1", "PREEMPTED"))
+    fake.set_output("squeue", row(folder, "1", "PREEMPTED"))
     SlurmCluster().wait(folder, single)
     (status,) = SlurmCluster().read_statuses(folder, single)
     assert status.state == "cancelled" and status.reason.startswith("preempted")
@@ -384,9 +384,9 @@ def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
 
 
 def test_a_cancellation_is_remembered_without_accounting(fake: FakeSlurm, folder: Path, single: list[Stage]) -> None:
-    fake.says("squeue", row(folder, "1", "PENDING", "Resources"))
+    fake.set_output("squeue", row(folder, "1", "PENDING", "Resources"))
     SlurmCluster().cancel(folder, single)
-    fake.says("squeue", "")
+    fake.set_output("squeue", "")
     assert fake.calls("scancel") == ["1"] and state(folder, single) == "cancelled"
 
 
@@ -394,7 +394,7 @@ def test_a_cancellation_is_remembered_without_accounting(fake: FakeSlurm, folder
 
 
 def test_requeueing_is_retried_if_the_controller_is_busy(fake: FakeSlurm) -> None:
-    fake.says("scontrol", "JobId=5 JobName=x JobState=RUNNING Reason=None\n")
+    fake.set_output("scontrol", "JobId=5 JobName=x JobState=RUNNING Reason=None\n")
     fake.fails("scontrol", "Socket timed out", "Socket timed out", "Socket timed out")
     assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol")[-1] == "requeue 5"
 
@@ -405,10 +405,10 @@ JOB = "import sys; from llama_c4.launch.entry import slurm_job; slurm_job(sys.ar
 def test_the_task_with_the_array_id_requeues_only_itself(
     fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = stage_of("a", 3, "is_stopped")
+    stage = make_stage("a", 3, "is_stopped")
     SlurmCluster().submit(folder, [stage])
     tasks = [("7", 0, "CANCELLED"), ("8", 1, "RUNNING"), ("1", 2, "RUNNING")]
-    fake.says("scontrol", "".join(f"JobId={n} ArrayJobId=1 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
+    fake.set_output("scontrol", "".join(f"JobId={n} ArrayJobId=1 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
     for name, value in {"JOB_ID": "1", "ARRAY_JOB_ID": "1", "ARRAY_TASK_ID": "2"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
     assert subprocess.run([sys.executable, "-c", JOB, stage.call, str(folder)], timeout=600).returncode == 75
@@ -418,7 +418,7 @@ def test_the_task_with_the_array_id_requeues_only_itself(
 def test_a_finished_job_does_nothing_when_restarted(
     fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = stage_of("a", 3, "note")
+    stage = make_stage("a", 3, "note")
     SlurmCluster().submit(folder, [stage])
     monkeypatch.setenv("SLURM_JOB_ID", "5")
     for _ in range(2):
@@ -435,12 +435,12 @@ def test_requeueing_an_already_pending_job_succeeds(fake: FakeSlurm) -> None:
 @pytest.mark.parametrize("slurm_state", ["COMPLETING", "CANCELLED", "PENDING"])
 def test_a_terminating_job_is_not_requeued(slurm_state: str, fake: FakeSlurm) -> None:
     tasks = [("4", 0, "RUNNING"), ("6", 12, "RUNNING"), ("5", 1, slurm_state)]
-    fake.says("scontrol", "".join(f"JobId={n} ArrayJobId=5 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
+    fake.set_output("scontrol", "".join(f"JobId={n} ArrayJobId=5 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
     assert requeue("5_1", pause_seconds=0) == "" and "requeue 5_1" not in fake.calls("scontrol")
 
 
 def test_a_job_at_its_time_limit_is_requeued(fake: FakeSlurm) -> None:
-    fake.says("scontrol", "JobId=5 JobName=x JobState=COMPLETING Reason=TimeLimit Dependency=(null)\n")
+    fake.set_output("scontrol", "JobId=5 JobName=x JobState=COMPLETING Reason=TimeLimit Dependency=(null)\n")
     assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol")[-1] == "requeue 5"
 
 
@@ -450,7 +450,7 @@ def test_a_preempted_job_is_requeued_unless_cancelled_in_the_grace_period(
 ) -> None:
     day = "2026-12-23T"
     times = f"EndTime={day}{ended} Deadline=N/A PreemptEligibleTime={day}09:00:00 PreemptTime={day}10:00:00"
-    fake.says("scontrol", f"JobId=5 JobName=x JobState=COMPLETING Reason=None {times} SuspendTime=None\n")
+    fake.set_output("scontrol", f"JobId=5 JobName=x JobState=COMPLETING Reason=None {times} SuspendTime=None\n")
     assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol").count("requeue 5") == calls
 
 
@@ -464,9 +464,9 @@ def test_a_failed_requeue_is_reported_with_a_hint(fake: FakeSlurm) -> None:
 
 
 def test_a_job_that_failed_during_startup_points_to_the_slurm_log(fake: FakeSlurm, folder: Path) -> None:
-    stages = [stage_of("a", 2, "note")]
+    stages = [make_stage("a", 2, "note")]
     SlurmCluster().submit(folder, stages)
-    fake.says("squeue", row(folder, "1_0", "FAILED") + row(folder, "1_1", "FAILED"))
+    fake.set_output("squeue", row(folder, "1_0", "FAILED") + row(folder, "1_1", "FAILED"))
     slurm_log = folder / "jobs" / "1_1_0_log.err"
     slurm_log.write_text("python: command not found")
     first, second = SlurmCluster().read_statuses(folder, stages)
@@ -477,12 +477,12 @@ def test_queued_jobs_keep_their_settings_and_a_detached_command_reports_final_st
     fake: FakeSlurm, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def again(partition: str) -> tuple[list[str], str]:
-        stages = [stage_of("a", 2, "note", partition=partition, detach=True)]
+        stages = [make_stage("a", 2, "note", partition=partition, detach=True)]
         statuses = submit_and_wait(folder, stages, on="slurm", cluster=SlurmCluster())
         return [status.state for status in statuses], capsys.readouterr().out
 
     assert "2 of 2 jobs submitted" in again("low")[1]
-    fake.says("squeue", row(folder, "1_0", "PENDING") + row(folder, "1_1", "PENDING"))
+    fake.set_output("squeue", row(folder, "1_0", "PENDING") + row(folder, "1_1", "PENDING"))
     assert "partition=" not in again("low")[1]
     output = again("main")[1]
     assert "partition=low" in output and "--cancel" in output

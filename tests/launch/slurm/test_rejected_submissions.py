@@ -17,7 +17,7 @@ from tests.launch.slots import HALF, STEPS, rows
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.configuration import CPUS
 from tests.launch.slurm.test_cluster import partition
-from tests.launch.stages import run, stage_of, states, wait_until
+from tests.launch.stages import make_stage, run, states, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
@@ -26,7 +26,7 @@ def test_under_cancelling_preemption_a_saved_job_resumes_and_an_unsaved_job_is_r
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
     node = {"partition": "cancelhard", "cpus": CPUS}
-    stages = [stage_of("saves", 1, "steps", **node), stage_of("deaf", 1, "dies_on_signal", **node)]
+    stages = [make_stage("saves", 1, "steps", **node), make_stage("deaf", 1, "dies_on_signal", **node)]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: len(rows(tmp_path, "saves", 0)) == HALF and rows(tmp_path, "deaf", 0))
     slurm.preempt()
@@ -45,11 +45,11 @@ def test_jobs_wait_for_unavailable_nodes_but_impossible_requests_are_rejected(
     cluster: SlurmCluster,
     tmp_path: Path,
 ) -> None:
-    stages = [stage_of("fits", 1, "note", cpus=CPUS)]
+    stages = [make_stage("fits", 1, "note", cpus=CPUS)]
     impossible = {"cores": {"cpus": CPUS + 1}, "memory": {"mem": "9T"}, "feature": {"constraint": "nope"}}
     with away(slurm):
         errors = cluster.check_stages(
-            [*stages, *(stage_of(name, 1, "note", **request) for name, request in impossible.items())]
+            [*stages, *(make_stage(name, 1, "note", **request) for name, request in impossible.items())]
         )
         assert [line.partition(": ")[0] for line in errors] == list(impossible)
         cluster.submit(tmp_path, stages)
@@ -64,10 +64,10 @@ def test_exceeding_the_partition_time_limit_needs_a_qos(
     slurm.change("create", "partition=short", f"nodes={','.join(slurm.nodes)}", "maxtime=5")
     slurm.run("sacctmgr", "--immediate", "add", "qos", "patient", "flags=PartitionTimeLimit")
     stages = [
-        stage_of("endless", 1, "note", partition="short", time="0"),
-        stage_of("long", 1, "note", partition="short", time="10"),
-        stage_of("allowed", 1, "note", partition="short", time="10", qos="patient"),
-        stage_of("free", 1, "note", time="0"),
+        make_stage("endless", 1, "note", partition="short", time="0"),
+        make_stage("long", 1, "note", partition="short", time="10"),
+        make_stage("allowed", 1, "note", partition="short", time="10", qos="patient"),
+        make_stage("free", 1, "note", time="0"),
     ]
     errors = cluster.check_stages(stages)
     assert [line.split(": ")[:2] for line in errors] == [["endless", "time=0"], ["long", "time=10"]]
@@ -81,7 +81,7 @@ def test_arrays_respect_max_array_tasks(slurm: TestCluster, cluster: SlurmCluste
     conf.write_text(text.replace("SchedulerParameters=", "SchedulerParameters=max_array_tasks=3,"))
     try:
         slurm.change("reconfigure")
-        stages = [stage_of("a", 4, "note")]
+        stages = [make_stage("a", 4, "note")]
         assert run(cluster, tmp_path, stages) == {"a": ["succeeded"] * 4}
         assert [s.slots for s in read_manifest(tmp_path)] == [(0, 1, 2), (3,)]
     finally:
@@ -106,7 +106,7 @@ def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(
     sbatch.write_text(REFUSING.format(folder=tmp_path / "bin", sbatch=shutil.which("sbatch")))
     sbatch.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
-    stages = [stage_of("a", 5, "note", max_array_size=2), stage_of("b", 1, "note", after=("a",))]
+    stages = [make_stage("a", 5, "note", max_array_size=2), make_stage("b", 1, "note", after=("a",))]
     with pytest.raises(TrainingError, match=r"QOS policy.* a 2-4, b 0\."):
         cluster.submit(tmp_path, stages)
     assert run(cluster, tmp_path, stages) == {"a": ["succeeded"] * 5, "b": ["succeeded"]}
@@ -117,5 +117,5 @@ def test_sbatch_defaults_apply_to_jobs_submitted_from_a_job(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SBATCH_PARTITION", "low")
-    assert run(cluster, tmp_path, [stage_of("outer", 1, "submits")]) == {"outer": ["succeeded"]}
+    assert run(cluster, tmp_path, [make_stage("outer", 1, "submits")]) == {"outer": ["succeeded"]}
     assert partition(slurm, tmp_path / "inner", 0) == "low"

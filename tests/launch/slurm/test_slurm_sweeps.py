@@ -14,7 +14,7 @@ from llama_c4.launch.stages import TERMINAL_STATES
 from tests.launch.slots import FAILS, HALF, LATE, STEPS, rows
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.configuration import CPUS
-from tests.launch.stages import run, stage_of, wait_until
+from tests.launch.stages import make_stage, run, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
@@ -31,7 +31,7 @@ def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster
 
     Then one job fails, one is cancelled, and one is interrupted after all others have ended.
     """
-    stage, all_slots = stage_of("a", 24, "thirds", cpus=1, time="60", signal_seconds=600), range(24)
+    stage, all_slots = make_stage("a", 24, "thirds", cpus=1, time="60", signal_seconds=600), range(24)
     cluster.submit(tmp_path, [stage])
     array = read_manifest(tmp_path)[0].job or ""
 
@@ -83,7 +83,7 @@ def test_preempted_sweeps_resume_in_every_preemption_mode(
     slurm: TestCluster = request.getfixturevalue(site)
     monkeypatch.setenv("SQUEUE_PARTITION", "main")
     partitions = ("low", "lowhard", "cancel", "cancelhard")
-    stages = [stage_of(name, 3, "steps", partition=name, cpus=CPUS // 6) for name in partitions]
+    stages = [make_stage(name, 3, "steps", partition=name, cpus=CPUS // 6) for name in partitions]
     slots = [(name, slot) for name in partitions for slot in range(3)]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: all(len(rows(tmp_path, *key)) == HALF for key in slots))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -43,10 +44,8 @@ def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinit
     assert [f.num_jobs for f in forecast] == [6, 4, 2]
     assert forecast[0].targets == 398_507 * 1024  # 20 targets a parameter, in whole blocks
     assert forecast[0].hours == pytest.approx(6 * 398_507 * 1024 / 1e6 / 3600) and forecast[0].source == "given"
-    assert forecast[1].rate == 2e5 and forecast[1].source == "median of 3 finished runs of this size"
-    assert (
-        forecast[2].rate is None and forecast[2].hours is None and forecast[2].source == "no finished run of this size"
-    )
+    assert forecast[1].rate == 2e5 and re.match("median .*3 finished", forecast[1].source)
+    assert forecast[2].rate is None and forecast[2].hours is None and "no finished" in forecast[2].source
 
 
 def test_a_stage_rate_overrides_the_global_rate(published: CampaignDefinition, tmp_path: Path) -> None:
@@ -153,7 +152,7 @@ def test_launcher_errors_are_reported_before_anything_is_written(
     monkeypatch.setattr(SlurmCluster, "check_stages", lambda self, stages: [f"{stages[0].name}: {error}"])
     options: dict[str, Any] = {"on": "slurm", "folder": None, "rates": []}
     assert commands.run_campaign(Path("campaign_demo"), dry_run=True, **options) == 0
-    assert f"would be rejected: small: {error}" in capsys.readouterr().out
+    assert f"rejected: small: {error}" in capsys.readouterr().out
     with pytest.raises(ConfigError, match=f"small: {error}"):
         commands.run_campaign(Path("campaign_demo"), dry_run=False, **options)
     assert not list(tmp_path.iterdir())

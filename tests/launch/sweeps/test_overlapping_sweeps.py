@@ -16,7 +16,7 @@ from llama_c4.launch.sweeps.sweep import run_sweep
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.campaign.slots import write_run
 from tests.launch.slurm.test_fake_slurm import fake, record
-from tests.launch.stages import stage_of
+from tests.launch.stages import make_stage
 
 __all__ = ["fake"]
 LAYOUTS = ["hydra.sweep.dir=o", "hydra.sweep.dir=o/${hydra.job.override_dirname}"]
@@ -53,7 +53,9 @@ def submit(fake, tmp_path, monkeypatch):
 
     def run(lrs, *overrides, gone=(), code=0):
         before = list_slots()
-        fake.says("squeue", "".join(f"{job}|PENDING|None|{before[job][2].name}\n" for job in before if job not in gone))
+        fake.set_output(
+            "squeue", "".join(f"{job}|PENDING|None|{before[job][2].name}\n" for job in before if job not in gone)
+        )
         command = ["hydra/launcher=submitit_slurm", "hydra.launcher.detach=true", f"optim.lr={lrs}", *overrides]
         try:
             assert run_sweep(command, train=None) == code
@@ -132,7 +134,7 @@ def test_the_run_folder_of_another_recipe_is_rejected(submit, fake, is_queued):
 
 
 def test_pending_local_jobs_are_active_only_with_a_driver(tmp_path):
-    cluster, stage = LocalCluster(), stage_of("a", 2, "note")
+    cluster, stage = LocalCluster(), make_stage("a", 2, "note")
     cluster.submit(tmp_path, [stage])
     assert cluster.find_active(tmp_path, stage) == set()
     with FolderLock(jobs_folder(tmp_path)):

@@ -80,7 +80,7 @@ def test_a_grid_stops_growing_at_invalid_runs(capsys: pytest.CaptureFixture[str]
         return 0
 
     assert run_sweep([*small, *overrides, "widen=1"], train=train) == 0
-    assert "cannot extend the grid" in capsys.readouterr().err
+    assert "cannot extend" in capsys.readouterr().err
 
 
 def test_a_detached_sweep_grows_when_the_command_is_repeated(

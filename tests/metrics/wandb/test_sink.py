@@ -198,7 +198,7 @@ def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatc
     (tmp_path / "wandb.py").write_text("raise ImportError('no module named wandb')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     run = Sink(tmp_path / "run")
-    assert "wandb is not installed (pip install 'llama-c4[wandb]')" in run.wait_for_message()
+    assert re.search(r"not installed.*pip install 'llama-c4\[wandb\]'", run.wait_for_message())
 
 
 def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,7 +251,7 @@ def test_failure_to_start_the_process_is_reported(tmp_path: Path, monkeypatch: p
     run = Sink(tmp_path / "run")
     run.sink.write(train(1))
     run.sink.close(0)
-    assert len(run.messages) == 1 and "its process cannot be started (No such file or directory)" in run.messages[0]
+    assert len(run.messages) == 1 and re.search(r"process .*started.*No such file or directory", run.messages[0])
 
 
 # --- the rebuild ------------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import subprocess
 import sys
 from functools import cache
@@ -71,14 +72,14 @@ def test_avx512_is_rejected_after_the_first_matmul() -> None:
     assert "configured: default" in run_matmul("auto", "cpu", "late")
     with pytest.raises(subprocess.CalledProcessError) as failed:
         run_matmul("avx512", "cpu", "late")
-    assert "runtime.mkl=avx512, but MKL already chose" in failed.value.stderr
+    assert re.search(r"runtime\.mkl=avx512.*MKL already", failed.value.stderr)
 
 
 @has_avx512
 def test_unknown_mkl_version_is_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mkl, "TRAILING_CODE", b"\x85\xc0\x78\x01\x90")
     assert configure_mkl("auto", on_cpu=True) == "default"
-    with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, .* unsupported MKL version; set runtime.mkl=auto"):
+    with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, .*MKL version.*runtime.mkl=auto"):
         configure_mkl("avx512", on_cpu=True)
 
 

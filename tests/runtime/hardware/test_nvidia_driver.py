@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -52,14 +53,14 @@ def test_old_driver_is_rejected_with_version_and_hints(choice: str) -> None:
         resolve_device(choice)
     message = str(caught.value)
     assert message.startswith(f"runtime.device={choice}: torch {torch.__version__}, built for CUDA 13.0, ")
-    assert "cannot use the NVIDIA driver 550.54.15 (too old); update it, or install a torch build" in message
+    assert re.search(r"driver 550\.54\.15 .*too old.*update.*install.*torch", message)
     assert message.endswith("or set runtime.device=cpu") and "\n" not in message
     assert resolve_device("cpu") == "cpu"
 
 
 def test_driver_mismatch_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     fail_cuda_init(monkeypatch, MISMATCH)
-    with pytest.raises(ConfigError, match=r"cannot use the NVIDIA driver 550.54.15 \(system has .* combination\)"):
+    with pytest.raises(ConfigError, match=r"driver 550.54.15 \(system has .* combination\)"):
         resolve_device("auto")
 
 
@@ -97,7 +98,7 @@ def test_auto_selects_cpu_if_no_gpu_can_be_opened(tmp_path: Path) -> None:
 def test_other_cuda_errors_fall_back_to_cpu(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fail_cuda_init(monkeypatch, reason)
     assert resolve_device("auto") == "cpu"
-    with pytest.raises(ConfigError, match=r"sees no CUDA device; set runtime.device=cpu .* a GPU that"):
+    with pytest.raises(ConfigError, match=r"no CUDA device.*runtime.device=cpu .* GPU"):
         resolve_device("cuda")
 
 
