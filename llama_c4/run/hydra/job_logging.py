@@ -30,6 +30,15 @@ def _is_package_logger(name: str) -> bool:
     return name.partition(".")[0] == PACKAGE_LOGGER
 
 
+def _belongs_on_hydra_console(record: logging.LogRecord) -> bool:
+    """Exclude progress, which is already displayed, and our warnings and errors, which must stay on stderr.
+
+    Hydra's console handlers write to stdout. The package's default handler prints the excluded warnings and errors.
+    """
+    is_problem = _is_package_logger(record.name) and record.levelno >= logging.WARNING
+    return not is_problem and record.name != PROGRESS_LOGGER
+
+
 def _list_handlers() -> set[logging.Handler]:
     return {handler for logger in _list_loggers() for handler in logger.handlers}
 
@@ -63,7 +72,9 @@ def configure_logging(
             configure_log(node.settings, node.verbose)
     except Exception as error:  # handlers and formatters can be user code
         failure = error
-    get_logger(PACKAGE_LOGGER)  # restores the console handler, which a `loggers.llama_c4` section removes
+    package = get_logger(PACKAGE_LOGGER)  # restores the default handler, which a `loggers.llama_c4` section removes
+    if verbose is True:  # Hydra lowers only the root logger's level
+        package.setLevel(logging.DEBUG)
     for logger in _list_loggers():
         # `hydra/job_logging=disabled` is chosen to avoid log files, and must not hide our warnings and errors.
         if _is_package_logger(logger.name):
@@ -72,9 +83,8 @@ def configure_logging(
         logger for logger in _list_loggers() if _read_state(logger) != saved_states.get(logger, default_state)
     ]
     handlers = _list_handlers() - old_handlers
-    # Hydra's console handlers write to stdout. The package prints its own records, so that its errors stay on stderr.
     for handler in filter(is_console_handler, handlers):
-        handler.addFilter(lambda record: not _is_package_logger(record.name))
+        handler.addFilter(_belongs_on_hydra_console)
     try:
         if failure is not None:
             reason = f"{failure}: {failure.__cause__}" if failure.__cause__ else str(failure)

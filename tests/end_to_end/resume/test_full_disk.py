@@ -110,7 +110,7 @@ def test_no_measurement_is_lost_on_a_full_disk(
     capsys.readouterr()
     assert train_main(command) == 1
     stderr = capsys.readouterr().err
-    assert re.search(rf"micro/\S+: .*{NO_SPACE}", stderr)
+    assert re.search(rf"micro/\S+ .*{NO_SPACE}", stderr)
     assert "same command" in stderr and stderr.count("\n") == 1
     ballast.unlink()
     assert train_main(command) == 0

@@ -32,3 +32,11 @@ def test_warnings_stay_on_stderr_and_the_defaults_return_afterwards(settings, st
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [*stdout, "afterwards"]
     assert captured.err == "warning: careful\n"
+
+
+def test_verbose_shows_debug_messages_only_during_the_job(capsys):
+    logger = get_logger("llama_c4.example")
+    with configure_logging("hydra.job_logging", CONSOLE, verbose=True):
+        logger.debug("during")
+    logger.debug("afterwards")
+    assert capsys.readouterr().out == "during\n"
