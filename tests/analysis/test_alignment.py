@@ -65,6 +65,7 @@ def read_scalars(result_path: Path | None) -> dict[str, Any]:
     return {key: value for key, value in record.items() if "/" in key}
 
 
+@pytest.mark.slow
 def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     uninterrupted = read_scalars(run_study(study(size=9), tmp_path / "whole", METADATA))
     monkeypatch.setattr(partial_results, "SAVE_SECONDS", -1.0)

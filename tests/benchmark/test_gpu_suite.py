@@ -95,6 +95,7 @@ def test_broken_cuda_graph_misses_the_loss_goal() -> None:
         assert cells(row)[3] == verdict
 
 
+@pytest.mark.slow
 def test_runs_have_the_batch_sizes_of_their_goals() -> None:
     configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUN_OVERRIDES}
     batches = {name: config.training.batch_tokens for name, config in configs.items()}

@@ -39,6 +39,7 @@ def test_built_in_campaigns_have_the_documented_runs(name: str, tmp_path: Path) 
     assert [len(runs) for runs in compose_candidates(definition, tmp_path).values()] == possible
 
 
+@pytest.mark.slow
 def test_the_published_campaign_has_the_published_settings(published: CampaignDefinition, tmp_path: Path) -> None:
     runs = compose_candidates(published, tmp_path)
     for stage, parameters in {"20m": 20_403_520, "50m": 48_507_392, "90m": 91_605_120}.items():
@@ -148,6 +149,7 @@ def test_all_candidates_are_composed_and_a_shared_error_is_reported_once(tree: d
     assert any(f.startswith("stages.second: optim.lr=0.001 optim.weight_decay=-1 optim.beta2=0.95, ") for f in errors)
 
 
+@pytest.mark.slow
 def test_an_epoch_or_update_beyond_the_end_of_a_run_is_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["stages"]["first"]["overrides"] = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[500]"]
     tree["stages"]["second"]["overrides"] = ["optim=anvil", "optim.engage_step=1000000"]
@@ -158,6 +160,7 @@ def test_an_epoch_or_update_beyond_the_end_of_a_run_is_rejected(tree: dict[str, 
     assert update.startswith("stages.second: every run: optim.engage_step=1000000")
 
 
+@pytest.mark.slow
 def test_settings_tuned_for_one_stage_are_rejected_for_another(tree: dict[str, Any], tmp_path: Path) -> None:
     first = compose_candidates(parse(tree), tmp_path)["first"][0].config
     tree["overrides"].append(f"runtime.tuned_for='2 cores, torch 2.11, {describe_workload(first)}, float32'")

@@ -178,6 +178,7 @@ def test_two_seeds_are_ranked_by_their_mean_and_run_in_every_stage(
     assert {run.seed for run in read_plan(campaign.folder, "third") or []} == {1, 2}
 
 
+@pytest.mark.slow
 def test_a_campaign_composes_each_run_once(
     tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,6 +197,7 @@ def test_a_campaign_composes_each_run_once(
     assert composed == ["optim.lr=0.1", "optim.lr=0.2"]
 
 
+@pytest.mark.slow
 def test_another_definition_is_rejected_with_the_differences(
     definition: CampaignDefinition, tree: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -265,6 +267,7 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
+@pytest.mark.slow
 def test_a_selection_without_results_lists_the_missing_runs(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
     with pytest.raises(TrainingError, match=r"0 recipes .*promote\.min_ok is 2") as caught:

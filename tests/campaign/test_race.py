@@ -259,6 +259,7 @@ def test_extra_seeds_count_up_from_the_largest_listed_seed(racing: dict[str, Any
         parse_definition(racing, source=Path("my.yaml"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fake")
 def test_a_dry_run_reports_best_and_worst_cost_and_too_few_seeds(
     racing: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -65,7 +65,7 @@ def test_the_printed_ranking_explains_ties_and_missing_runs(
 ) -> None:
     collect(campaign.folder)
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "stage first" and lines[1].split() == ["rank", "loss", "best", "subset", "recipe"]
+    assert lines[0] == "stage first" and lines[1].split() == ["rank", "loss", "min", "subset", "loss", "recipe"]
     assert lines[2].split("  ")[0] == "1" and re.search(r"promoted.*equal.*lower optim\.weight_decay", lines[2])
     assert any("–" in line and "diverged" in line for line in lines)
     assert any("–" in line and "failed: the disk is full" in line for line in lines)
@@ -137,6 +137,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()
 
 
+@pytest.mark.slow
 def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
     with pytest.raises(CheckpointError, match=r"no run .*started"):

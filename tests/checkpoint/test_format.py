@@ -161,6 +161,7 @@ def test_corruption_is_rejected_with_the_path(path: Path, name: str) -> None:
     assert str(path) in str(caught.value)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
 def test_any_flipped_bit_is_detected(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:

@@ -57,6 +57,7 @@ def test_transformers_computes_the_same_logits_at_every_position(exported: tuple
     assert difference.max() < 1e-4
 
 
+@pytest.mark.slow
 def test_transformers_computes_the_same_loss(exported: tuple[Llama, Path]) -> None:
     model, folder = exported
     reference = transformers.AutoModelForCausalLM.from_pretrained(folder)

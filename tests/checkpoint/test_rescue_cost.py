@@ -11,6 +11,7 @@ from llama_c4.benchmark.rescue import ASYNC, BLOCKING, NO_CHECKPOINT, compute_ov
 from llama_c4.checkpoint.format import verify_checkpoint
 
 
+@pytest.mark.slow
 def test_every_save_mode_is_measured_and_writes_valid_checkpoints(tmp_path: Path) -> None:
     options = Namespace(model="tiny", micro_batch_size=1, context_length=16, micro_steps=1, threads=1, rounds=2)
     seconds = measure(options, tmp_path)

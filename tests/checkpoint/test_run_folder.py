@@ -68,6 +68,7 @@ def test_run_id_is_stable_across_attempts(tmp_path: Path) -> None:
 # --- one process ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_second_claim_is_rejected_and_names_the_holder(tmp_path: Path) -> None:
     with (
         claim(tmp_path / "demo"),

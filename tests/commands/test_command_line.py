@@ -29,6 +29,7 @@ def train_py(*args: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     return run(str(ROOT / "train.py"), *args, cwd=cwd)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "part"),
     [
@@ -67,6 +68,7 @@ def test_train_py_errors_suggest_a_fix(args: list[str], part: str, capsys: pytes
     assert part in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "part"),
     [
@@ -179,6 +181,7 @@ def test_a_config_error_imports_no_numerical_library() -> None:
     assert run("-c", code).stdout.strip() == "2 set()"
 
 
+@pytest.mark.slow
 def test_composing_a_config_imports_no_heavy_library() -> None:
     files = [path.relative_to(ROOT / "llama_c4") for path in (ROOT / "llama_c4" / "config").rglob("[!_]*.py")]
     modules = ["commands.main", *(".".join(path.with_suffix("").parts) for path in files)]

@@ -33,6 +33,7 @@ def reread(tree: dict[str, object]) -> dict[str, object]:
         return read_tree(path)
 
 
+@pytest.mark.slow
 @given(VALUES)
 @example("1E234")
 @example("0_e0")

@@ -246,6 +246,7 @@ def test_forced_bfloat16_kernel_is_not_used_for_float32_measurements(
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attention", ["efficient", "cudnn", "flex"])
 def test_unsupported_forced_kernel_fails_at_build_time(attention: str) -> None:
     with pytest.raises(ConfigError, match=rf"runtime\.attention={attention}.* on cpu .*runtime\.attention=auto"):

@@ -92,6 +92,7 @@ def test_a_diverged_job_is_not_rerun(cluster: type[Cluster], folder: Path) -> No
     assert len(rows(folder, "a", 1)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_slots_beyond_the_plan_are_skipped(cluster: type[Cluster], folder: Path) -> None:
     plan = SlotPaths(folder, "a", 0).plan
@@ -102,6 +103,7 @@ def test_slots_beyond_the_plan_are_skipped(cluster: type[Cluster], folder: Path)
     assert rows(folder, "a", 1) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], folder: Path) -> None:
     stages = [make_stage("a", 2, "note")]
@@ -112,6 +114,7 @@ def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], f
     assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 2}
 
 
+@pytest.mark.slow
 def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stages, cluster = [make_stage("a", 1, "note")], LocalCluster()
     run(cluster, folder, stages)

@@ -25,6 +25,7 @@ def verdicts(output: str) -> dict[str, str]:
     return {line[:26].strip(): line.split()[-1] for line in output.splitlines()[1:]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float64", "float32"])
 def test_all_implementations_agree(precision: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["parity", *SMALL, f"runtime.precision={precision}", "--skip", "compiled"]) == 0
@@ -51,6 +52,7 @@ def test_wrong_kernel_fails_only_its_own_cases(
     assert wrong == ["attention=auto", "attention=math"] and verdicts("\n".join(output))["loss=chunked"] == "yes"
 
 
+@pytest.mark.slow
 def test_compiled_loss_case_has_full_chunks_and_a_remainder(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[str, int, int]] = []
 

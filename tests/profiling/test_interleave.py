@@ -37,6 +37,7 @@ def test_failed_candidate_is_classified_and_others_continue(tmp_path: Path) -> N
     assert results["sound"] == {"status": "measured", "name": "A"}
 
 
+@pytest.mark.slow
 def test_slow_candidate_times_out() -> None:
     results = run_interleaved({"run": candidates.sleep}, limit_seconds=0.5)
     assert results["run"]["status"] == "time_out" and "0.5" in results["run"]["reason"]

@@ -321,6 +321,7 @@ def test_gpu_tries_kernels_and_graphs_except_current_settings(
     assert results and not any("runtime.compile_mode" in t.settings for t in results)
 
 
+@pytest.mark.slow
 def test_packed_workers_are_tried_batched_and_sequentially(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: measured(settings, 100.0))
     results: list[CandidateResult] = []

@@ -286,6 +286,7 @@ def test_seed_table_has_the_differing_settings_and_cis(tmp_path: Path) -> None:
     assert f"{healthy(120) + 0.07:.4f} ± 0.0430" in table  # 4.303 · 0.01414 / √2
 
 
+@pytest.mark.slow
 def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
     template = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
 

@@ -39,6 +39,7 @@ def test_a_root_outside_the_bracket_is_clipped():
     assert [find_root(lambda x, zero=zero: x - zero, 0, 1) for zero in (-1, 0.25, 2)] == pytest.approx([0, 0.25, 1])
 
 
+@pytest.mark.slow
 def test_scipy_is_imported_only_when_used():
     modules = "llama_c4.commands.main, llama_c4.campaign.definition, llama_c4.studies.comparison"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'scipy' not in sys.modules"], check=True)

@@ -65,6 +65,7 @@ def simulate_campaigns(truth, *, campaigns, sigma=SIGMA, correlation=0.0):
     return lost / campaigns, runs / campaigns, promoted / campaigns
 
 
+@pytest.mark.slow
 def test_simulated_races_keep_the_best_with_fewer_runs():
     lost, runs, promoted = simulate_campaigns(HARDEST, campaigns=300)
     assert lost < 0.03 and runs == pytest.approx(41.9, abs=1) and promoted == pytest.approx(3, abs=0.15)

@@ -53,6 +53,7 @@ def test_elimination_meets_the_target_if_the_best_recipes_are_twice_as_noisy(sha
     assert loss_rate(shared, 6, [0.007] * 2 + [0.0035] * 4, carry=6) <= 0.05 + simulation_error(0.05, RACES)
 
 
+@pytest.mark.slow
 def test_the_suggestions_are_the_smallest_that_suffice():
     risk = estimate(12, 0.006)
     assert estimate(12, 0.006, carry=risk.carry).total <= 0.05 < estimate(12, 0.006, carry=risk.carry - 1).total

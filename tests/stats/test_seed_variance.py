@@ -19,6 +19,7 @@ def test_the_noise_of_published_studies():
     assert (wsd.seed_ratio, wsd.share) == (pytest.approx(88.4585, abs=1e-4), pytest.approx(0.897392, abs=1e-6))
 
 
+@pytest.mark.slow
 def test_estimate_is_unbiased_with_unequal_seed_counts():
     random, variances = np.random.default_rng(3), []
     for _ in range(400):
@@ -80,6 +81,7 @@ def test_equal_variances_are_rarely_flagged_as_unequal(recipes, seeds):
     assert np.mean(flags) <= 0.03  # 1% and three standard errors
 
 
+@pytest.mark.slow
 def test_memory_is_linear_in_the_number_of_runs():
     rows = np.random.default_rng(0).normal(3, 0.003, (1000, 4)).tolist()
     losses = {str(i): dict(enumerate(row, i // 2 * 4)) for i, row in enumerate(rows)}

@@ -93,6 +93,7 @@ def test_minimum_detectable_effect():
     } == EFFECTS_WITH_POOLED_SD
 
 
+@pytest.mark.slow
 def test_paired_intervals_have_95_percent_coverage():
     random, studies, covered = np.random.default_rng(5), 10_000, 0
     for _ in range(studies):

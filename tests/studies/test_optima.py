@@ -48,6 +48,7 @@ def parse_rows(text: str) -> dict[str, str]:
     return {label: rest.strip() for label, _, rest in (line.strip().partition("  ") for line in text.splitlines())}
 
 
+@pytest.mark.slow
 def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys):
     write_grid(tmp_path, parabola(0.004), overrides=("optim.beta2=0.95",))
     write_grid(tmp_path, parabola(0.02), overrides=("optim.beta2=0.999",))
@@ -99,6 +100,7 @@ def test_single_seeds_suggest_more_seeds(tmp_path, capsys):
     assert "95%" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_zero_decay_is_off_axis_and_beta_uses_a_time_constant_axis(tmp_path):
     write_grid(tmp_path / "a", parabola(0.1), key="optim.weight_decay", values=(0.05, 0.1, 0.2))
     write_grid(tmp_path / "a", lambda _: 3.02, key="optim.weight_decay", values=(0.0,))

@@ -179,6 +179,7 @@ def test_a_name_with_a_tab_stays_one_cell(tmp_path: Path, capsys: pytest.Capture
     assert capsys.readouterr().out.splitlines()[1].startswith("a\\tb\\nc\t")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [40, 70])
 def test_on_a_terminal_the_command_draws_a_table_that_fits(outputs: Path, columns: int) -> None:
     code = (

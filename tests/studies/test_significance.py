@@ -70,6 +70,7 @@ def test_one_unstable_run_is_named_and_does_not_widen_other_intervals(run, share
     assert warning.startswith("lr=0.008 beta2=0.95: seed 42")
 
 
+@pytest.mark.slow
 def test_verdicts_intervals_and_p_values_agree_and_normal_runs_are_not_outliers():
     random, flagged = np.random.default_rng(0), 0
     for _ in range(150):

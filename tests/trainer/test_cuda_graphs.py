@@ -145,6 +145,7 @@ RUNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", RUNS)
 def test_graphed_run_matches_eager_run_bitwise(run: str) -> None:
     build, engine_class = RUNS[run]
@@ -173,7 +174,7 @@ def test_observer_sees_the_same_updates_with_and_without_graphs(optim: Any) -> N
     for engine_class in (partial(GraphedSyncEngine, record=FakeCapture()), SyncEngine):
         engine = sync_engine(engine_class, optim=optim, kernel="auto")
         engine.observer = SimpleNamespace(
-            wants=lambda update: update.index % 5 == 4,
+            should_observe=lambda update: update.index % 5 == 4,
             before_step=lambda update, gradients, lr, loss: seen.append(
                 [update, lr, loss, *map(Tensor.tolist, gradients)]
             ),
@@ -199,6 +200,7 @@ def test_real_cuda_graphs_match_eager_run(run: str) -> None:
         torch.testing.assert_close(p, expected[name], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_garbage_autograd_nodes_are_collected_before_capture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "CUDAGraph", lambda: SimpleNamespace(replay=None))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: None)

@@ -280,6 +280,7 @@ def test_without_mixing_diverged_worker_is_frozen_and_others_continue() -> None:
     assert resumed.diverged == {1} and resumed.optimizers.step_counts == [3, 0, 3]
 
 
+@pytest.mark.slow
 def test_float32_workers_match_independent_runs_when_one_diverges() -> None:
     changes = {
         "lr": (0.01, 0.003, 1e30, 0.02),

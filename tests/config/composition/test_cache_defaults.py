@@ -140,6 +140,7 @@ def test_cache_dir_in_a_file_provides_defaults(name: str, text: str, choice: str
     assert (config.data.successors, config.data.train_tokens, config.model.vocab_size) == (3, 900, 500)
 
 
+@pytest.mark.slow
 def test_settings_in_the_file_that_names_the_cache_take_precedence(tmp_path: Path) -> None:
     cache_dir = write_manifest(tmp_path / "a", MARKOV).partition("=")[2]
     text = f"defaults:\n  - override /data: markov\ndata: {{cache_dir: '{cache_dir}', successors: 4}}\n"

@@ -49,6 +49,7 @@ def test_choices_may_be_in_subfolders_or_look_like_numbers(name, tmp_path):
     assert plan_sweep([folder, f"experiment=demo,{name}"])[1].config.optim.lr == 0.25
 
 
+@pytest.mark.slow
 def test_a_file_in_a_subfolder_extends_a_choice_of_its_group(tmp_path):
     folder = write_config(tmp_path, "lr_schedule/paper/a", "defaults: [cosine, _self_]\nwarmup_fraction: 0.1")
     assert llama_c4.compose(folder, "lr_schedule=paper/a") == llama_c4.compose("lr_schedule.warmup_fraction=0.1")
@@ -102,11 +103,13 @@ def test_habits_give_the_same_configuration(habit, standard):
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(-1e9, 1e9) | st.text("ab ,='1", max_size=5)
 
 
+@pytest.mark.slow
 @given(st.lists(SCALARS | st.lists(SCALARS, max_size=2), max_size=4))
 def test_python_lists_in_flags_keep_their_values(values):
     assert read_overrides(translate_flags([f"--vars.x={values}"])).values["vars.x"].parse_value() == values
 
 
+@pytest.mark.slow
 def test_custom_groups_and_variables_feed_settings(tmp_path):
     write_config(tmp_path, "cluster/lab", "scratch: /lab")
     write_config(tmp_path, "cluster/home", "scratch: /home")

@@ -35,6 +35,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "my conf"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "argument",
     [
@@ -108,6 +109,7 @@ def test_commands_use_config_dirs_and_repeat_them_in_hints(folder: Path, capsys:
     assert llama_c4.compose("--config-dir", "my conf", "experiment=mine").optim.lr == 0.25
 
 
+@pytest.mark.slow
 def test_sweep_launcher_comes_from_a_file_unless_overridden(folder: Path) -> None:
     (folder / "experiment" / "together.yaml").write_text(
         f"{TEXT}".replace("optim:", "  - override /hydra/launcher: packed\noptim:")
@@ -119,6 +121,7 @@ def test_sweep_launcher_comes_from_a_file_unless_overridden(folder: Path) -> Non
         read_sweep([*overrides, "experiment=mine,together"])
 
 
+@pytest.mark.slow
 def test_campaign_in_a_config_dir_is_found_by_name_and_uses_its_choices(folder: Path) -> None:
     text = "name: mine\nseeds: [1]\noverrides: [experiment=mine]\nstages:\n  only:\n    axes: {optim.lr: [0.1, 0.2]}\n"
     (folder / "two_rates.yaml").write_text(text)

@@ -296,6 +296,7 @@ def test_unknown_topology_causes_no_errors_for_dependent_keys() -> None:
     assert len(caught.value.messages) == 1
 
 
+@pytest.mark.slow
 def test_errors_in_a_yaml_file_are_reported_together(tmp_path: Path) -> None:
     copy_config_package(tmp_path, conf=tmp_path / "conf")
     experiment = "# @package _global_\noptim:\n  typo: 1\nrun:\n  name: 1E234\nextra:\n  a: {b: 2}\n"

@@ -45,6 +45,7 @@ def test_training_split_is_packed_and_validation_stays_a_stream(data: C4FilesCon
     assert run(data, **PACKED).identity == packed.identity
 
 
+@pytest.mark.slow
 def test_target_counts_packed_tokens_and_extension_appends_rows(data: C4FilesConfig) -> None:
     short = run(data, **PACKED, train_tokens=500)
     prefix = read_tokens(short).tolist()
@@ -66,6 +67,7 @@ def test_packed_and_unpacked_caches_are_not_interchangeable(data: C4FilesConfig)
             run(replace(other, cache_dir=str(cache.path)))
 
 
+@pytest.mark.slow
 def test_text_as_token_files_gives_the_same_rows(data: C4FilesConfig, tmp_path: Path) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     for split, name in (("train", "train_000001"), ("validation", "val_000000")):

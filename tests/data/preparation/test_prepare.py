@@ -52,6 +52,7 @@ def ids(text: str) -> list[int]:
     return tokenizer().encoder.encode([text.encode()])[0].tolist()[:-1]
 
 
+@pytest.mark.slow
 def test_each_document_appears_once_and_validation_keeps_file_order(data: C4FilesConfig) -> None:
     cache = run(data)
     train = documents_of(read_tokens(cache), cache.eos_id or 0)
@@ -182,6 +183,7 @@ def test_verification_builds_nothing(data: C4FilesConfig) -> None:
     assert run(data).identity == verify().identity
 
 
+@pytest.mark.slow
 def test_split_ends_with_the_document_that_reaches_the_target(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1200, validation_tokens=100)
     whole = run(data, cache_dir=f"{data.cache_dir}-whole")
@@ -273,6 +275,7 @@ def test_new_files_extend_a_partial_cache_but_not_a_complete_cache(tmp_path: Pat
         run(data, cache_dir=str(whole.path))
 
 
+@pytest.mark.slow
 def test_changed_corpus_is_detected_on_extension(tmp_path: Path) -> None:
     data = write_corpus(tmp_path, files=1)
     run(data, train_tokens=1200)  # which ends inside the file
@@ -299,7 +302,7 @@ def test_modified_cached_tokenizer_is_detected(data: C4FilesConfig) -> None:
 def test_empty_corpus_is_rejected(tmp_path: Path, rows: list[bytes]) -> None:
     data = write_corpus(tmp_path, files=1)
     write_rows(tmp_path / "en" / "c4-train.00000-of-01024.json.gz", rows)
-    with pytest.raises(DataError, match=r"data.files=.*: .*train split .*no document"):
+    with pytest.raises(DataError, match=r"data.files=.*: .*no document.*train split"):
         run(data, max_skipped=1.0)
     assert not Path(data.cache_dir).exists()
 

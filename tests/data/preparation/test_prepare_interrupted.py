@@ -59,6 +59,7 @@ def expected_bytes(data: C4FilesConfig) -> dict[str, bytes]:
     return shard_bytes(run(data, cache_dir=f"{data.cache_dir}-uninterrupted"))
 
 
+@pytest.mark.slow
 def test_preparation_resumes_from_any_shard(data: C4FilesConfig) -> None:
     expected = expected_bytes(data)
     for number in range(len(expected)):
@@ -217,6 +218,7 @@ def batches(document: str) -> Any:
     return SerialEncoder(tokenizer()).encode_in_order(iter([batch(document)]))
 
 
+@pytest.mark.slow
 def test_one_cache_is_prepared_by_one_process_at_a_time(data: C4FilesConfig) -> None:
     partial = get_partial_path(Path(data.cache_dir))
     partial.mkdir()
@@ -330,6 +332,7 @@ def test_sigterm_handler_is_restored(data: C4FilesConfig) -> None:
     assert signal.getsignal(signal.SIGTERM) is before
 
 
+@pytest.mark.slow
 def test_an_error_in_the_middle_leaves_no_process(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     stop_before_shard(2, monkeypatch, KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):

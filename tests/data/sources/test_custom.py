@@ -46,6 +46,7 @@ def prepare_cache(data: Any) -> TokenCache:
     return prepare(data, vocab_size=VOCABULARY, context_length=16, train_tokens_needed=None, progress=False)
 
 
+@pytest.mark.slow
 def test_one_and_two_processes_give_identical_caches(tmp_path: Path) -> None:
     caches = [prepare_cache(corpus(tmp_path / str(n), prepare_processes=n)) for n in (1, 2)]
     assert caches[0].identity == caches[1].identity

@@ -139,7 +139,7 @@ def test_library_retries_are_limited_to_one(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_exceeded_disk_quota_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     full = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT), "/home/me/.cache/huggingface/a")
-    with pytest.raises(DataError, match=r"huggingface/a: .*Disk quota exceeded.*HF_HOME"):
+    with pytest.raises(DataError, match=r"huggingface/a .*Disk quota exceeded.*HF_HOME"):
         read(FakeHub(rows_that_break({0: [full]})), monkeypatch)
 
 

@@ -67,7 +67,7 @@ def test_missing_data_is_reported_before_tokenizer_training(tmp_path: Path) -> N
     with pytest.raises(DataError, match="none: no files"):
         prepare(f"data.files={tmp_path}/none")
     write(tmp_path / "one", a_txt="A single text.")
-    with pytest.raises(DataError, match=r"train split .*no document.*two documents"):
+    with pytest.raises(DataError, match=r"no document.*train split.*two documents"):
         prepare(f"data.files={tmp_path}/one")
     write(tmp_path / "rows", a_jsonl='{"body": "x", "url": "u"}\n' * 9)
     with pytest.raises(DataError, match=r"a.jsonl: 9 of 9 rows .* fields body, url.* data.text_field"):

@@ -41,6 +41,7 @@ def wait_for_the_end_of(pids: list[int]) -> None:
         time.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_batches_keep_their_order_when_a_later_batch_finishes_first() -> None:
     batches = [batch(text(0, words=60_000)), *(batch(text(seed)) for seed in range(1, 12))]
     serial = list(SerialEncoder(tokenizer()).encode_in_order(iter(batches)))
@@ -51,6 +52,7 @@ def test_batches_keep_their_order_when_a_later_batch_finishes_first() -> None:
     assert children() == []
 
 
+@pytest.mark.slow
 def test_in_flight_batches_are_bounded_and_early_stop_leaves_no_worker() -> None:
     drawn = 0
 
@@ -91,6 +93,7 @@ def test_a_killed_process_is_a_clear_error() -> None:
     assert children() == []
 
 
+@pytest.mark.slow
 def test_parent_exception_kills_stuck_workers() -> None:
     with pytest.raises(KeyboardInterrupt), EncoderPool(tokenizer(), processes=2) as pool:
         next(pool.encode_in_order(iter([batch("a"), batch("b")] * 2)))
@@ -100,6 +103,7 @@ def test_parent_exception_kills_stuck_workers() -> None:
     assert children() == []
 
 
+@pytest.mark.slow
 def test_no_process_outlives_a_killed_parent() -> None:
     code = (
         "import sys, time; from tests.data.small_corpus import tokenizer;"

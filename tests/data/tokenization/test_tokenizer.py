@@ -111,6 +111,7 @@ def test_small_corpus_is_padded_with_unreachable_tokens() -> None:
         train_tokenizer(["hello"], vocab_size=256, eos_token=EOS)
 
 
+@pytest.mark.slow
 def test_largest_uint16_id_works_and_a_larger_vocabulary_is_rejected() -> None:
     largest = Tokenizer(word_level(65_536), eos_token="<the end>", name="t")
     assert encode(largest, "w65535 w65534") == [65_535, 65_534, 0]

@@ -15,6 +15,7 @@ from llama_c4.dynamics.objective import Objective, split_half
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
+@pytest.mark.slow
 def test_curvature_matches_dense_hessian() -> None:
     objective, matrix = Objective(trained_llama(), ragged_set()), dense_hessian()
     u = objective.gradient()

@@ -105,6 +105,7 @@ def test_short_line_probe_matches_gradient_and_hessian() -> None:
     assert result["line/curvature"] == pytest.approx(float(u @ hessian @ u), rel=1e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("products", "noise"), [(DoubleBackward, 1e-12), (FiniteDifferences, 1e-4)])
 def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
@@ -121,6 +122,7 @@ def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) 
     assert 0 <= result["extremes/asymmetry"] < noise and 0 <= result["sharpness/relative_asymmetry"] < noise
 
 
+@pytest.mark.slow
 def test_preconditioned_sharpness_with_per_group_momentum() -> None:
     context, hessian = build_context(), dense_hessian()
     context.optimizer.param_groups[0]["betas"] = (0.5, 0.98)

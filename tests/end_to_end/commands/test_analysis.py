@@ -101,6 +101,7 @@ def run_dir(overrides: list[str]) -> Path:
     return Path(config.run.output_dir) / "micro"
 
 
+@pytest.mark.slow
 def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Path) -> None:
     assert main(["analyse", str(run_dir), *SPLIT]) == 0
     record, reference = read_latest_result(run_dir), Reference(overrides, run_dir)

@@ -140,6 +140,7 @@ def test_mismatched_or_small_cache_is_rejected_with_the_key(
     assert_rejected(train_main([*micro, "training.total_tokens=100000"]), capsys, "training.total_tokens")
 
 
+@pytest.mark.slow
 def test_cache_too_small_for_its_fixed_set_suggests_a_working_command(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -157,6 +158,7 @@ def write_corpus(folder: Path, rows: bytes, *, cut: int | None = None) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["truncated", "empty", "not utf-8 at all", "no files"])
 def test_unreadable_corpus_is_rejected_and_leaves_no_cache(
     kind: str, tmp_path: Path, shared: Path, capsys: pytest.CaptureFixture[str]

@@ -67,6 +67,7 @@ def test_analysis_jobs_write_the_same_files_as_the_direct_command(
     assert len(results(outputs / "a")) == 6 and results(outputs / "a") == results(outputs / "b")
 
 
+@pytest.mark.slow
 def test_failed_part_is_reported_and_other_checkpoints_finish(
     outputs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -155,6 +155,7 @@ def test_divergence_first_seen_in_final_validation_is_reported(diverging: list[s
     assert main(["evaluate", str(tmp_path / "runs" / "micro")]) == 0
 
 
+@pytest.mark.slow
 def test_run_with_diverged_worker_resumes_bitwise(diverging: list[str], diverged_run: Path, tmp_path: Path) -> None:
     overrides, attempts = [*diverging, "run.name=stopped"], 1
     while run(overrides, stop_at=7)[0] == 75:

@@ -84,6 +84,7 @@ def test_single_worker_matches_an_unpacked_run(topology: list[str], micro_cache:
         torch.testing.assert_close(weights[name], expected, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_resuming_with_a_changed_matrix_file_is_rejected(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -233,6 +233,7 @@ def reference_shards(corpus: list[str], tmp_path_factory: pytest.TempPathFactory
     return {path.name: path.read_bytes() for path in cache.glob("*.bin")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pages", [0, 1, 2, 4, 8, 19, 20, 40])
 def test_preparation_resumes_after_the_reported_shards(
     pages: int,
@@ -257,6 +258,7 @@ def test_preparation_resumes_after_the_reported_shards(
     assert len(untouched) == num_shards and (bool(untouched) or pages < 8)
 
 
+@pytest.mark.slow
 def test_preparation_resumes_after_moving_to_another_disk(
     corpus: list[str],
     reference_shards: dict[str, bytes],

@@ -64,6 +64,7 @@ def test_resume_from_every_stop_check_is_exact(micro: list[str], tmp_path: Path)
         assert_equal_runs(tmp_path / "runs" / "reference", tmp_path / "runs" / f"stopped-{k}")
 
 
+@pytest.mark.slow
 def test_repeated_resume_is_exact(micro: list[str], uninterrupted: Path, tmp_path: Path) -> None:
     assert run_with_interruptions(micro) >= 5
     assert_equal_runs(uninterrupted, tmp_path / "runs" / "micro")
@@ -90,6 +91,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_repeated_resume_is_exact_in_each_variant(
     variant: str, micro: list[str], micro_cache: Path, tmp_path: Path
@@ -143,6 +145,7 @@ def test_checkpoint_policy_selects_the_files_and_keeps_the_loss(
     assert records(folder) == records(uninterrupted)
 
 
+@pytest.mark.slow
 def test_on_finished_rejects_skips_or_restarts_a_finished_run(micro: list[str], tmp_path: Path) -> None:
     assert run(micro)[0] == 0
     with pytest.raises(CheckpointError, match="on_finished=skip"):
@@ -196,6 +199,7 @@ def test_wsd_extended_before_its_decay_equals_a_longer_run(micro: list[str], tmp
     assert_equal_runs(tmp_path / "runs" / "micro", tmp_path / "runs" / "long")
 
 
+@pytest.mark.slow
 def test_wsd_in_its_decay_can_be_resumed_but_not_extended(micro: list[str], tmp_path: Path) -> None:
     short = [*micro, *WSD]
     assert run([*short, "run.name=reference"])[0] == 0
@@ -215,6 +219,7 @@ def test_different_recipe_is_rejected_with_the_changed_keys(micro: list[str]) ->
         run([*micro, "optim.lr=0.001"])
 
 
+@pytest.mark.slow
 def test_out_of_memory_error_suggests_a_smaller_micro_batch(
     micro: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -67,6 +67,7 @@ def check_everything_applied(run):
     assert read_yaml(run / "config.yaml").items() <= read_yaml(run / ".hydra/config.yaml").items()
 
 
+@pytest.mark.slow
 def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
     assert main(["train", *lab, "run.name=plain"]) == 0
     handler = logging.FileHandler("caller.log", mode="w")
@@ -149,6 +150,7 @@ def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):
         assert load_config(run / ".hydra/config.yaml") == load_config(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "key"),
     [
@@ -186,6 +188,7 @@ def test_invalid_settings_are_rejected_before_any_work(lab, mode, overrides, cap
     assert not Path("runs").exists() and logging.root.handlers == handlers
 
 
+@pytest.mark.slow
 def test_the_files_show_extra_nodes_but_no_secrets(lab, monkeypatch):
     monkeypatch.setenv("LAB_TOKEN", "s3cr3t")
     experiment = write_experiment(EVERYTHING + "base_lr: 0.003\noptim: {lr: '${base_lr}'}")
@@ -241,6 +244,7 @@ def test_a_diverged_run_returns_infinity(lab):
     assert read_events("job_end")[0]["value"] == read_loss(load_config(RUN)) == math.inf
 
 
+@pytest.mark.slow
 def test_colorlog_writes_its_file_into_the_run_folder(lab):
     pytest.importorskip("hydra_plugins.hydra_colorlog")
     assert main(["train", *lab, "hydra/job_logging=colorlog", "hydra/hydra_logging=colorlog"]) == 0
@@ -282,12 +286,14 @@ def test_variables_are_set_before_torch_and_reach_every_rank(lab):
     assert (RUN / "rank0").read_text() == (RUN / "rank1").read_text() == f"{RUN.absolute()} ab"
 
 
+@pytest.mark.slow
 def test_a_variable_that_torch_has_already_read_causes_a_warning(lab, capsys):
     pytest.importorskip("torch")
     assert main(["train", *lab, "+hydra.job.env_set.OMP_NUM_THREADS=7"]) == 0
     assert "hydra.job.env_set.OMP_NUM_THREADS=7" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_submitted_job_needs_neither_the_config_folder_nor_the_environment(lab, monkeypatch):
     monkeypatch.setenv("LAB_TOKEN", "s3cr3t")
     settings = ["hydra.job.env_copy=[LAB_TOKEN]", "+hydra.job.env_set.NODE=${oc.env:LAB_NODE}"]

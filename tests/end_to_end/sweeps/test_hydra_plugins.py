@@ -90,6 +90,7 @@ def test_a_search_runs_on_a_real_slurm(slurm, micro, tmp_path, monkeypatch):
     assert count_attempts() == [1, 1]
 
 
+@pytest.mark.slow
 def test_preflight_and_missing_data_write_nothing(micro, capsys):
     assert len(read_sweep([*micro, *SEARCH, "hydra.sweeper.n_trials=37"]).jobs) == 37
     assert main(["preflight", "-m", *micro, *SEARCH]) == 0

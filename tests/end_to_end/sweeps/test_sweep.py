@@ -97,6 +97,7 @@ def test_diverged_job_is_ranked_last_and_the_other_jobs_finish(
     assert count_skipped_runs(stdout) == 2 and "1 of 3 jobs" in stderr
 
 
+@pytest.mark.slow
 def test_unexpected_error_writes_a_traceback_to_the_run_log(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from llama_c4.trainer.cuda_graphs import GraphedSyncEngine
 from tests.end_to_end.runs import assert_same, final_parts, records
 
 
+@pytest.mark.slow
 def test_failed_graph_capture_is_logged_and_training_continues(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -173,6 +173,7 @@ def test_suggested_commands_can_be_pasted_into_a_shell(
     assert main(["prepare", *larger]) == 0
 
 
+@pytest.mark.slow
 def test_suggested_budget_fits_a_small_corpus(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", "model=tiny", "training.tokens_per_parameter=20", *TEXTS, CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)

@@ -164,6 +164,7 @@ def test_full_batch_gradient_noise_comes_from_its_micro_batches(micro: list[str]
     assert (units["loss"], unit["gns/b_simple"], unit["norm/grad"]) == ("nats/target", "targets", "nats/target")
 
 
+@pytest.mark.slow
 def test_crash_right_after_a_row_does_not_duplicate_it(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ def test_first_update_matches_one_pass_over_the_whole_set(micro: list[str], tmp_
     assert targets == [48] * 11 + [32] and sum(losses) / 560 == pytest.approx(loss.item(), rel=1e-12)
 
 
+@pytest.mark.slow
 def test_stochastic_trainer_with_the_whole_set_as_batch_matches(micro: list[str], tmp_path: Path) -> None:
     assert run_training(compose_config([*micro, *WHOLE, *EXACT, "run.name=full"])) == 0
     as_full = ["lr_schedule=full_batch", "evaluation.sampled_train_tokens=560", "logging.log_every=1"]
@@ -126,6 +127,7 @@ def test_repeatedly_stopped_run_resumes_bitwise_without_duplicate_rows(
     assert "bitwise" in log and "differ" not in log
 
 
+@pytest.mark.slow
 def test_updates_after_the_checkpoint_are_compared_and_repeated(micro: list[str], tmp_path: Path) -> None:
     overrides = [*micro, *WHOLE, *QUIET, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1"]
     assert run_training(compose_config(overrides), stop=StopAt(45)) == 75
@@ -213,6 +215,7 @@ def test_demo_corpus_is_large_enough_for_the_controls(demo_cache: Path) -> None:
 
 
 @pytest.mark.parametrize("control", ["fresh", "fresh_10x"])
+@pytest.mark.slow
 def test_budget_suggested_for_a_control_fits_the_cache(
     control: str, demo_cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -187,6 +187,7 @@ def test_invalid_points_are_skipped(capsys):
     assert 0 < len(train.configs) == 6 - capsys.readouterr().err.count("invalid") < 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["demo", "wd${optim.weight_decay}", "lr${optim.lr}"])
 def test_every_trial_gets_a_separate_folder(name):
     train, overrides = Objective(), [LR, "optim.weight_decay=0,0.1", f"run.name={name}"]
@@ -255,6 +256,7 @@ hydra:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["sweep", "+hparams_search"])
 def test_a_file_defines_the_search_and_overrides_replace_its_dimensions(group):
     write_config(f"{group.lstrip('+')}/tune", SEARCH_FILE)

@@ -88,6 +88,7 @@ def test_each_key_reaches_the_batch_script(setting, expected, fake):
     assert script.count("#SBATCH") == len(fake.scripts()[0]), "an option is repeated"
 
 
+@pytest.mark.slow
 def test_keys_and_defaults_match_the_real_plugin():
     plugin = pytest.importorskip("hydra_plugins.hydra_submitit_launcher.config")
     for name, schema, changed in [

@@ -402,6 +402,7 @@ def test_requeueing_is_retried_if_the_controller_is_busy(fake: FakeSlurm) -> Non
 JOB = "import sys; from llama_c4.launch.entry import slurm_job; slurm_job(sys.argv[1], sys.argv[2], 'a', 2)"
 
 
+@pytest.mark.slow
 def test_the_task_with_the_array_id_requeues_only_itself(
     fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -415,6 +416,7 @@ def test_the_task_with_the_array_id_requeues_only_itself(
     assert fake.calls("scontrol")[-2:] == ["--oneliner show job 1_2", "requeue 1_2"]
 
 
+@pytest.mark.slow
 def test_a_finished_job_does_nothing_when_restarted(
     fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinit
     assert forecast[2].rate is None and forecast[2].hours is None and "no finished" in forecast[2].source
 
 
+@pytest.mark.slow
 def test_a_stage_rate_overrides_the_global_rate(published: CampaignDefinition, tmp_path: Path) -> None:
     runs = compose_candidates(published, tmp_path)
     forecast = forecast_stages(JOBS, runs, user_rates={"": 5.0, "90m": 7.0}, history={}, device="cuda")
@@ -88,6 +89,7 @@ def test_disk_space_follows_the_checkpoint_policy(policy: list[str], expected: i
     assert estimate_disk_bytes(compose_config(["model=20m", *policy])) == expected  # 40 epochs; 16, 32 and the last
 
 
+@pytest.mark.slow
 def test_memory_is_the_estimate_for_the_device_of_the_jobs(published: CampaignDefinition, tmp_path: Path) -> None:
     runs = compose_candidates(published, tmp_path)
     model = runs["90m"][0].config.model
@@ -109,6 +111,7 @@ def micro(tree: dict[str, Any], cache: Path, tmp_path: Path, *extra: str) -> dic
     return compose_candidates(parse_definition(tree, source=Path("test.yaml")), tmp_path)
 
 
+@pytest.mark.slow
 def test_a_matching_cache_has_no_errors(tree: dict[str, Any], micro_cache: Path, tmp_path: Path) -> None:
     assert check_data(micro(tree, micro_cache, tmp_path)["first"]) == []
 
@@ -125,6 +128,7 @@ def test_a_mismatched_or_small_cache_is_reported_once(
     assert expected in error
 
 
+@pytest.mark.slow
 def test_a_missing_cache_is_reported_with_the_prepare_command(tree: dict[str, Any], tmp_path: Path) -> None:
     (error,) = check_data(micro(tree, tmp_path / "none", tmp_path)["first"])
     command = error.partition("llama-c4 prepare ")[2]
@@ -132,6 +136,7 @@ def test_a_missing_cache_is_reported_with_the_prepare_command(tree: dict[str, An
     assert "runtime.seed" not in command
 
 
+@pytest.mark.slow
 def test_conflicting_data_in_one_cache_suggests_separate_caches(tmp_path: Path) -> None:
     base = f"data.cache_dir={tmp_path / 'none'}"
     chains = "data.successors=4,5"

@@ -201,6 +201,7 @@ def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatc
     assert re.search(r"not installed.*pip install 'llama-c4\[wandb\]'", run.wait_for_message())
 
 
+@pytest.mark.slow
 def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")

@@ -36,6 +36,7 @@ def read(folder: Path, loss: Callable[[int], float], **changes: object) -> RunSu
     return read_run(write_run(folder, "run", loss=loss, **changes))  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_runs_in_every_state_give_valid_pngs_1200_pixels_wide(outputs: Path) -> None:
     runs = scan(outputs)
     assert [plot.name for plot in select_plots(runs)] == ["loss", "loss_last_half", "lr", "grad_norm", "rate"]
@@ -119,6 +120,7 @@ def test_the_same_runs_give_the_same_drawing(tmp_path: Path) -> None:
     assert render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT) == render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
 
 
+@pytest.mark.slow
 def test_svg_ids_are_unique_across_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
     pieces = [render_svg(plot, [run], layout).split('id="')[1:] for plot in PLOTS for layout in LAYOUTS]
@@ -139,11 +141,13 @@ def test_user_rc_params_do_not_affect_figures(tmp_path: Path) -> None:
     assert drawing == render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
 
 
+@pytest.mark.slow
 def test_a_name_with_dollars_or_an_underscore_is_a_plain_label(tmp_path: Path) -> None:
     runs = [read_run(write_run(tmp_path, name)) for name in (r"$\frac$ cheap", "_hidden")]
     assert all(len(render_figure_file(plot, runs, "png")) > 10_000 for plot in select_plots(runs))
 
 
+@pytest.mark.slow
 def test_a_long_run_makes_a_small_drawing(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=1, state="training")
     line = json.loads((folder / "metrics.jsonl").read_text())
@@ -194,6 +198,7 @@ def test_svg_file_is_one_column_wide_with_legend_text(sweep: list[RunSummary]) -
     assert ">range across seeds</text>" in text
 
 
+@pytest.mark.slow
 def test_a_pdf_file_embeds_its_fonts_as_truetype(sweep: list[RunSummary]) -> None:
     data = render_figure_file(BY_NAME["loss"], sweep, "pdf")
     assert data.startswith(b"%PDF") and b"/FontFile2" in data and b"/Type3" not in data
@@ -201,6 +206,7 @@ def test_a_pdf_file_embeds_its_fonts_as_truetype(sweep: list[RunSummary]) -> Non
     assert data == render_figure_file(BY_NAME["loss"], sweep, "pdf")
 
 
+@pytest.mark.slow
 def test_missing_glyphs_use_a_fallback_font_or_an_escape(tmp_path: Path) -> None:
     """matplotlib bundles a font with mathematical letters; no font has private-use characters."""
     runs = [read_run(write_run(tmp_path, name)) for name in ("𝓐𝓑", "\U000f0000")]

@@ -63,6 +63,7 @@ def read_changes(folder):
     return json.loads((folder.parent / tried.HISTORY_FILE).read_text())["changes"]
 
 
+@pytest.mark.slow
 def test_a_change_that_helps_is_run_four_times_and_kept(baseline, write, capsys):
     for runs in (1, 2, 3):
         change = write("change", [3.38], first=41 + runs)
@@ -80,6 +81,7 @@ def test_a_change_that_helps_is_run_four_times_and_kept(baseline, write, capsys)
     assert [entry["verdict"] for entry in read_changes(baseline)] == ["keep"]
 
 
+@pytest.mark.slow
 def test_dropped_change_stays_dropped_and_counts_once(baseline, write, capsys):
     change = write("change", [3.405])
     output = run_trial(capsys, baseline, change, code=12)
@@ -100,6 +102,7 @@ def test_python_api_matches_the_json_output(baseline, write, capsys):
     assert llama_c4.compose(*result["words"]).runtime.seed == 43
 
 
+@pytest.mark.slow
 def test_kept_change_becomes_the_baseline_with_less_power(baseline, write):
     kept = write("kept", [3.38 + error for error in SEED_ERRORS[:4]])
     first = llama_c4.trial(baseline, kept)
@@ -167,6 +170,7 @@ def test_an_invalid_number_of_confirmation_seeds_is_rejected(confirm):
         llama_c4.trial("a", "b", confirm=confirm)
 
 
+@pytest.mark.slow
 def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
     rule = {"mean": 3.4, "runs": 16, "noise": 0.003, "freedom": 15, "factor": 2.1, "most_runs": 4}
     ids = [f"baseline-{seed}" for seed in range(42, 58)]
@@ -192,6 +196,7 @@ def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
 # --- kills and concurrency --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_written", [False, True])
 def test_kill_does_not_change_the_verdict(is_written, baseline, write, monkeypatch):
     change, true_write = write("change", [3.405]), tried.write_json
@@ -221,6 +226,7 @@ def test_concurrent_trials_are_all_recorded(baseline, write):
     assert {entry["change"] for entry in read_changes(baseline)} == set(map(str, changes))
 
 
+@pytest.mark.slow
 def test_history_is_full_after_100_changes(baseline, write, capsys):
     run_trial(capsys, baseline, write("first", [3.41]), code=12)
     file = baseline.parent / tried.HISTORY_FILE
@@ -260,6 +266,7 @@ def test_stopped_run_is_resumed_first(baseline, capsys, tmp_path):
     assert "run.name=half" in run_trial(capsys, tmp_path / "change", baseline, code=2)
 
 
+@pytest.mark.slow
 def test_incomparable_runs_are_rejected(baseline, write, capsys, tmp_path):
     change = write("change", [3.3])
     elsewhere = shutil.copytree(change, tmp_path / "deeper" / "change")
