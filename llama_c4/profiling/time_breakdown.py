@@ -1,8 +1,9 @@
 """Break down the time of an update into phases: forward and backward, clipping, mixing, optimizer and the rest.
 
-The engines are instrumented from outside: `accumulate` and `apply` are wrapped, torch's optimizer hooks mark each step,
-and the mixing function (gossip averaging in decentralized training) is patched in this process. Time is attributed to
-the phase that began last. On CUDA the marks are stream events, so they measure device time without synchronizing.
+The training engines (forward, backward and optimizer step) are timed without changing their code: `accumulate` and
+`apply` are wrapped, torch's optimizer hooks mark each step, and the mixing function (gossip averaging in decentralized
+training) is patched in this process. Time is attributed to the phase that began last. On CUDA the marks are stream
+events, so they measure device time without synchronizing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Turn a `DictConfig` that the user's own Hydra application composed into a `RunConfig`.
 
-Some explicit values replace the default of another key. For example, setting `training.total_tokens` unsets the default
-`training.tokens_per_parameter`. A merged config does not record where its values came from, so a value counts as
-explicit if the running application overrides its key or if no built-in file sets the key to that value.
+Some keys are mutually exclusive: setting one clears the other's default. For example, setting `training.total_tokens`
+unsets the default `training.tokens_per_parameter`. A merged config does not record where its values came from, so a
+value counts as explicit if the running application overrides its key or if no built-in file sets the key to that value.
 """
 
 from __future__ import annotations

@@ -186,7 +186,8 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
 def read_resources(backend: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
     """Validate the resources that a campaign (a sequence of sweeps) stores under `key`. Raises ConfigError."""
     resources = build_resources(backend, read_layer(backend, settings, f"{key}."), portable=True)
-    resources.sources.clear()  # stored resources are merged, so `key` may not be where the user set them
+    # The stored values were merged from several sources, so errors must not attribute them to `key`.
+    resources.sources.clear()
     return resources
 
 
