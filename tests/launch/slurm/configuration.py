@@ -24,7 +24,6 @@ SLURM_CONF = """\
 ClusterName={cluster}
 SlurmctldHost={host}(127.0.0.1)
 SlurmctldPort={port}
-SrunPortRange={srun_first}-{srun_last}
 CommunicationParameters=NoCtldInAddrAny,NoInAddrAny
 SlurmUser=root
 SlurmdUser=root
@@ -176,8 +175,6 @@ def _values(folder: Path, port: int) -> dict[str, object]:
         "dbd_port": port + ACCOUNTS,
         "sql_port": port + DATABASE,
         "first_job": 1 + JOBS * PORTS.index(port),
-        "srun_first": port + 100,
-        "srun_last": port + 400,
         "proctrack": _proctrack(),
         "cpus": CPUS,
         "gpus": GPUS,
