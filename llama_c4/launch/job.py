@@ -125,7 +125,7 @@ def perform(start: Attempt) -> AttemptResult:
     except (UserError, TrainingError) as error:
         logger.error(str(error))
         return AttemptResult("failed", str(error), error.exit_code)
-    except Exception as error:
+    except Exception as error:  # a job's record must report any crash
         traceback.print_exc()
         return AttemptResult("failed", f"{type(error).__name__}: {error}", 1)
     return AttemptResult("succeeded")

@@ -136,7 +136,7 @@ def do_units(folder: Path, stage: str, slot: int) -> None:
                 write_text(path, function(**unit["arguments"]))
         except (UserError, TrainingError) as error:
             errors.append(f"{unit['label']}: {error}")
-        except Exception as error:
+        except Exception as error:  # one unit's crash must not cancel the others
             traceback.print_exc()
             errors.append(f"{unit['label']}: {type(error).__name__}: {error}")
     if errors:

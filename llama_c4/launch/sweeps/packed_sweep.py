@@ -75,6 +75,6 @@ def _try_pack(pack: Sequence[PackedRun]) -> tuple[dict[str, int], str]:
     except (UserError, TrainingError) as error:
         logger.error(str(error))
         return {}, "its whole pack failed, see the error above"
-    except Exception as error:
+    except Exception as error:  # one pack's crash must not cancel the others
         traceback.print_exc()
         return {}, f"{type(error).__name__}: {error}"
