@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.model.accounting import SOFTMAX_ROWS
-from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.language_model import LinearHeadModel
 from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORE_INDEX, ChunkKernels
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
@@ -27,7 +27,7 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
     full_loss: LossFunction = model.loss_sum  # type: ignore[assignment]
     if mode is None:
         return full_loss
-    if not isinstance(model, LanguageModel):
+    if not isinstance(model, LinearHeadModel):
         return compile_for_shape(full_loss, shape=shape, mode=mode)
     subsequence_shape = (*shape[:-1], model.subsequence_length(shape[-1]))
     if model.loss_impl != "chunked" and subsequence_shape == shape:

@@ -62,7 +62,7 @@ class UncachedDecoder:
 
     def __init__(self, model: LanguageModel) -> None:
         self._model = model
-        self._tokens = torch.empty(0, dtype=torch.int64, device=model.output_head.device)
+        self._tokens = torch.empty(0, dtype=torch.int64, device=model.device)
 
     @property
     def num_tokens(self) -> int:
@@ -71,7 +71,7 @@ class UncachedDecoder:
     def feed(self, tokens: Tensor) -> Tensor:
         """Append tokens [k] and return the next-token logits [V]."""
         self._tokens = torch.cat((self._tokens, tokens))
-        return self._model.logits(self._model.hidden(self._tokens)[-1])
+        return self._model(self._tokens.unsqueeze(0))[0, -1]
 
 
 def _build_decoder(model: LanguageModel) -> CachedDecoder | UncachedDecoder:

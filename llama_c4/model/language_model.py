@@ -21,10 +21,12 @@ from llama_c4.config.schema import ModelConfig
 from llama_c4.model.double_backward.linear import build_checkpoint_contexts
 from llama_c4.model.ops.cross_entropy import (
     EAGER_KERNELS,
+    IGNORE_INDEX,
     AnyLossImpl,
     ChunkKernels,
     Softcap,
     compute_token_losses,
+    cross_entropy_from_logits,
     cross_entropy_sum,
 )
 from llama_c4.model.ops.linear import linear
@@ -33,31 +35,89 @@ Result = TypeVar("Result")
 
 
 class LanguageModel(nn.Module, ABC):
-    """Base class of `Llama` and `Speedrun`.
+    """A model that maps tokens [B, T] to logits [B, T, V]. Subclasses implement `config` and `forward`.
 
     Attributes:
-        loss_impl: Cross-entropy implementation used by `loss_sum`.
         num_workers: Size N of the worker axis, or None for a model without that axis.
         is_in_arena: True if the parameters are views of the workers' flat buffer (see `model.arena`). The model must
             then not be moved or cast.
         recompute: Enables activation checkpointing: only layer inputs are saved, and the rest is recomputed in
             backward.
-        softcap: Optional soft cap on the logits.
         banks: Maps the name of each bank (a parameter that stacks matrices, [..., rows, columns]) to one learning-rate
             multiplier per matrix, in row-major order. Muon-style optimizers apply these multipliers.
     """
 
-    loss_impl: AnyLossImpl
     num_workers: int | None = None
     is_in_arena: bool = False
     recompute: bool = False
-    softcap: Softcap | None = None
     banks: Mapping[str, tuple[float, ...]] = {}
 
     @property
     @abstractmethod
     def config(self) -> ModelConfig:
         """The model's configuration."""
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the parameters."""
+        return next(self.parameters()).device
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The dtype of the first floating-point parameter."""
+        return next(p.dtype for p in self.parameters() if p.is_floating_point())
+
+    @abstractmethod
+    def forward(self, tokens: Tensor) -> Tensor:
+        """Compute logits: [B, T] → [B, T, V]."""
+
+    def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
+        """Sum the cross-entropy over all targets except -100, in float32 (float64 for float64 models).
+
+        Args:
+            tokens: Input ids, [B, T] or [N, B, T].
+            targets: Next-token labels of the same shape.
+
+        Returns:
+            A scalar, or one sum per worker, [N]. If all targets are ignored, the loss and its gradients are 0.
+        """
+        return cross_entropy_from_logits(self(tokens), targets).flatten(0 if self.num_workers is None else 1).sum(-1)
+
+    @torch.no_grad()
+    def token_losses(self, tokens: Tensor, targets: Tensor) -> Tensor:
+        """Compute the per-token cross-entropy without gradients. The model must not have a worker axis.
+
+        Args:
+            tokens: Input ids, [B, T].
+            targets: Next-token labels, [B, T].
+
+        Returns:
+            Losses [B, T], with NaN where the target is -100. The other entries add up to `loss_sum`.
+        """
+        return cross_entropy_from_logits(self(tokens), targets).masked_fill(targets == IGNORE_INDEX, torch.nan)
+
+    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
+        # Module.to, .half, .cuda etc. all call _apply, which would detach the parameters from the arena.
+        if self.is_in_arena:
+            raise RuntimeError(
+                "cannot move or cast a model whose parameters are in a flat buffer (arena). Build the model with the "
+                "desired device and dtype instead."
+            )
+        return super()._apply(fn, recurse)
+
+
+class LinearHeadModel(LanguageModel):
+    """A model whose logits are a linear function of final hidden states, optionally soft-capped.
+
+    The output head can then be fused with the loss. Tokens may have any leading dimensions.
+
+    Attributes:
+        loss_impl: Cross-entropy implementation used by `loss_sum`.
+        softcap: Optional soft cap on the logits.
+    """
+
+    loss_impl: AnyLossImpl
+    softcap: Softcap | None = None
 
     @property
     @abstractmethod
@@ -134,12 +194,3 @@ class LanguageModel(nn.Module, ABC):
             return compute_token_losses(
                 self.hidden_by_subsequence(tokens, self.hidden), self.output_head, targets, cap=self.softcap
             )
-
-    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
-        # Module.to, .half, .cuda etc. all call _apply, which would detach the parameters from the arena.
-        if self.is_in_arena:
-            raise RuntimeError(
-                "cannot move or cast a model whose parameters are in a flat buffer (arena). Build the model with the "
-                "desired device and dtype instead."
-            )
-        return super()._apply(fn, recurse)

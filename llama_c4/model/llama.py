@@ -27,7 +27,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.schema import LlamaConfig
 from llama_c4.model.backends import build_backend
-from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.language_model import LinearHeadModel
 from llama_c4.model.layers import RMSNorm, TransformerLayer, fuse_layer_weights
 from llama_c4.model.ops.attention_masks import build_layer_masks, is_plain_causal
 from llama_c4.model.ops.cross_entropy import LossImpl
@@ -39,7 +39,7 @@ RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
 """Projections that write to the residual stream. Their initial std is divided by sqrt(2 · num_layers)."""
 
 
-class Llama(LanguageModel):
+class Llama(LinearHeadModel):
     """Llama language model. The constructor leaves parameters uninitialized; use `build_model` to initialize them.
 
     Args:

@@ -31,7 +31,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.schema import SpeedrunConfig
-from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.language_model import LinearHeadModel
 from llama_c4.model.ops.attention import CausalAttention, build_attention
 from llama_c4.model.ops.cross_entropy import LossImpl, Softcap
 from llama_c4.model.speedrun_layers import (
@@ -67,7 +67,7 @@ SKIP_GATE = 12
 """Output index, in gate network 1, of the gate on the skip connection from layer 3 to layer 6."""
 
 
-class Speedrun(LanguageModel):
+class Speedrun(LinearHeadModel):
     """Speedrun language model. The constructor leaves parameters uninitialized; use `build_speedrun`.
 
     Args:

@@ -99,6 +99,12 @@ class Softcap(NamedTuple):
         return ChunkKernels(losses, gradient)
 
 
+def cross_entropy_from_logits(logits: Tensor, targets: Tensor) -> Tensor:
+    """Compute the cross-entropy of logits [..., V] per target [...], in at least float32; 0 for ignored targets."""
+    rows = _upcast(logits).flatten(0, -2)
+    return F.cross_entropy(rows, targets.flatten(), ignore_index=IGNORE_INDEX, reduction="none").view(targets.shape)
+
+
 def cross_entropy_sum(
     hidden: Tensor,
     weight: Tensor,
