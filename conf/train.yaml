@@ -17,6 +17,8 @@ defaults:
   - logger: null
   - trainer: stochastic
   - dynamics: "off"
+  - aux_losses: none
+  - callbacks: none
   - runtime: auto
   - _self_
   - experiment: null
@@ -27,3 +29,4 @@ run:
   output_dir: outputs
   name: null
   on_finished: refuse
+  code_change: refuse

@@ -1,10 +1,11 @@
-# A custom corpus class: data.class_path=my_module.MyCorpus. A tokenizer is trained on it.
+# A custom corpus class: data._target_=my_module.MyCorpus. A tokenizer is trained on it.
 defaults:
   - _text
   - _self_
 
 name: custom
-class_path: ???
+_target_: ???
+class_path: ${._target_}
 init_args: {}
 cache_dir: outputs/caches/${data.class_path}-${model.vocab_size}
 tokenizer: train

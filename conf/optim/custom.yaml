@@ -1,6 +1,7 @@
-# Any torch optimizer or a custom class: optim.class_path=torch.optim.Adagrad optim.lr=0.01
+# Any torch optimizer or a custom class: optim._target_=torch.optim.Adagrad optim.lr=0.01
 name: custom
-class_path: ???
+_target_: ???
+class_path: ${._target_}
 init_args: {}
 lr: ???
 weight_decay: 0.0

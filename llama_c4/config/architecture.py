@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
 
 
 def get_document_token(model: ModelConfig) -> int | None:
     """Return the id of the token that separates documents for attention masking, or None without document masking."""
+    if isinstance(model, CustomModelConfig):
+        return None
     return model.document_begin if isinstance(model, SpeedrunConfig) else model.document_end
 
 

@@ -29,6 +29,7 @@ from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
+from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import find_leaf, get_fields, get_legacy_defaults, get_nullable_sections, leaves
@@ -66,13 +67,17 @@ _GROUP_PREFIXES = {
 }
 
 
-def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_num: int | None = None) -> RunConfig:
+def compose_config(
+    overrides: Sequence[str], *, follows_cache: bool = True, job_num: int | None = None, runs_user_code: bool = True
+) -> RunConfig:
     """Compose and validate the configuration of one run.
 
     Args:
         overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
         follows_cache: If the user sets `data.cache_dir`, take the default data settings from that token cache.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
+        runs_user_code: Construct a custom model to count its parameters. Must be false for overrides that were read
+            from a run folder, which may come from someone else.
 
     Raises:
         ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
@@ -90,17 +95,21 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
 
     expand_home(tree)
     if follows_cache and (corpus := apply_cache_defaults(tree, unresolved, _list_explicit_keys(composition))):
-        return compose_config([*overrides, f"data={corpus}"], job_num=job_num)
+        return compose_config([*overrides, f"data={corpus}"], job_num=job_num, runs_user_code=runs_user_code)
     errors += apply_presets(config, tree, {*applied, *request.choices}, composition.defaults.choices)
 
+    errors += [f"{key}={applied[key]}: this is counted, not set. Remove it." for key in COUNTED_KEYS if key in applied]
     for key, reason in unresolved.items():
+        if key.replace(".class_path", "._target_") in unresolved.keys() - {key}:  # class_path interpolates _target_
+            continue
         errors.append(
             f"{key}={applied[key]} has no value: {reason}" if key in applied else f"{key} has no value: {reason}"
         )
     fallback = composition.defaults.settings | ({"trainer": tree["trainer"]} if config.get(CONTROL_GROUP) else {})
     skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
     invalid_keys = {*(request.values.keys() - applied.keys()), *unresolved, *_list_keys_set_by(skipped_groups)}
-    return TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
+    run = TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
+    return with_parameter_counts(run) if runs_user_code else run
 
 
 def _check_unexpanded_axes(composition: Composition, *, is_job: bool) -> list[str]:
@@ -271,7 +280,10 @@ def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> R
 
 
 def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
-    """Apply value overrides to a run's saved settings, which may come from an older version, and validate them."""
+    """Apply value overrides to a run's saved settings, which may come from an older version, and validate them.
+
+    This runs no user code, unless an override changes a custom model, whose parameters must then be counted again.
+    """
     request = read_overrides(overrides)
     errors = list(request.errors)
     for text in (*split_config_dirs(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
@@ -279,13 +291,16 @@ def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     values, value_errors = read_values(request.values.values())
     saved = _add_new_settings(saved)
     tree = copy.deepcopy(saved)
-    for key, value in (dict.fromkeys(request.keys_to_unset) | values).items():
+    for key, value in (
+        {key: None for key in request.keys_to_unset if get_dotted(tree, key) is not None} | values
+    ).items():
         set_dotted(tree, key, value)
     expand_home(tree)
     applied = {key: request.values[key].value.strip() for key in values}
     invalid_keys = request.values.keys() - applied.keys()
     errors += value_errors
-    return TreeValidator(tree, applied, saved, is_saved=True, errors=errors, invalid_keys=invalid_keys).validate()
+    run = TreeValidator(tree, applied, saved, is_saved=True, errors=errors, invalid_keys=invalid_keys).validate()
+    return with_parameter_counts(run) if any(key.startswith("model.") for key in values) else run
 
 
 def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
@@ -332,7 +347,7 @@ def _add_new_settings(saved: Tree) -> Tree:
         elif isinstance(section := get_dotted(tree, parent), dict) and find_leaf(
             key, get_dotted(tree, f"{key.split('.')[0]}.name")
         ):
-            section.setdefault(name, value)
+            section.setdefault(name, copy.deepcopy(value))
     if "dynamics" not in tree:
         tree["dynamics"] = compose_defaults(["dynamics=off"])["dynamics"]
     return tree

@@ -11,14 +11,23 @@ import dataclasses
 import inspect
 import sys
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import cache, lru_cache
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CallbackConfig, CustomClass, ParamGroupConfig, RunConfig
+
+CUSTOM_GROUPS = ("model", "optim", "lr_schedule", "data")
+"""The config groups whose `custom` variant names a class or function with `_target_`."""
+ENTRY_SCHEMAS: dict[str, type] = {
+    "optim.groups": ParamGroupConfig,
+    "aux_losses": CustomClass,
+    "callbacks": CallbackConfig,
+}
+"""Settings that map names of the user's choice to entries, each with the entries' dataclass."""
 
 # Descriptions of the schemas' regular expressions, for error messages.
 PATTERN_DESCRIPTIONS = {
@@ -202,9 +211,19 @@ def get_nullable_sections() -> frozenset[str]:
 
 
 def to_schema_key(key: str) -> str:
-    """Map a constructor argument such as `optim.init_args.betas` to `optim.init_args`; keep other keys unchanged."""
+    """Map a key within an entry or within `init_args` to the setting that contains it; keep other keys unchanged."""
+    if container := next((name for name in ENTRY_SCHEMAS if key.startswith(f"{name}.")), None):
+        return container
     head, arguments, _ = key.partition(".init_args.")
     return f"{head}.init_args" if arguments else key
+
+
+def to_stored_key(key: str, stored_keys: Collection[str]) -> str:
+    """Map a key as users write it, such as `optim.betas` or `model._target_`, to its key in a validated config."""
+    parts = key.split(".")
+    candidates = [key, key.replace("._target_", ".class_path", 1)]
+    candidates += [".".join((*parts[:i], "init_args", *parts[i:])) for i in range(1, len(parts))]
+    return next((candidate for candidate in candidates if candidate in stored_keys), key)
 
 
 def find_leaf(key: str, variant: str | None) -> Leaf | None:
@@ -253,6 +272,8 @@ def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:
         return _describe_type(arguments[0], inner_bounds)
     if get_origin(annotation) is tuple:
         return f"a list in which each entry is {_describe_type(arguments[0])}"
+    if get_origin(annotation) is dict and dataclasses.is_dataclass(arguments[1]):
+        return "a mapping from names to entries"
     if get_origin(annotation) is dict:
         example = "{x86_64:{NAME:VALUE}}" if get_origin(arguments[1]) is dict else "{NAME:VALUE}"
         return f"a mapping such as {example}"

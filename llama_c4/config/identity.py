@@ -21,13 +21,13 @@ from llama_c4.config.fields import Leaf, find_leaf
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import (
     AccumAdamWConfig,
+    CustomModelConfig,
     CustomOptimConfig,
     FullBatchConfig,
     ModelConfig,
     PackedConfig,
     RunConfig,
     TopologyConfig,
-    TrainerConfig,
 )
 
 Kind = Literal["recipe", "machine", "observation"]
@@ -43,16 +43,18 @@ def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
     for group, section in dataclasses.asdict(cast("Any", config)).items():
         for key, value in flatten_keys(section, f"{group}.").items():
             leaf = find_leaf(key, section.get("name"))
-            if leaf is None or _get_kind(leaf, config.trainer) != kind:
+            if leaf is None or _get_kind(key, leaf, config) != kind:
                 continue
-            if kind != "recipe" or value != leaf.legacy_default:
+            if kind != "recipe" or key != leaf.key or value != leaf.legacy_default:
                 settings[key] = list(value) if isinstance(value, tuple) else value
     return dict(sorted(settings.items()))
 
 
-def _get_kind(leaf: Leaf, trainer: TrainerConfig) -> str:
+def _get_kind(key: str, leaf: Leaf, config: RunConfig) -> str:
     """Return a setting's kind. In bit-exact full-batch training, the micro-batch size affects the results."""
-    is_full_batch = isinstance(trainer, FullBatchConfig)
+    if leaf.key == "callbacks" and config.callbacks[key.split(".")[1]].affects_training:
+        return "recipe"
+    is_full_batch = isinstance(config.trainer, FullBatchConfig)
     return "recipe" if is_full_batch and leaf.key == "training.micro_batch_size" else leaf.kind
 
 
@@ -131,5 +133,7 @@ def run_folder(config: RunConfig) -> Path:
 
 
 def _format_model_size(model: ModelConfig) -> str:
+    if isinstance(model, CustomModelConfig):
+        return model.class_path.split(".")[-1].lower()
     shape = tuple(getattr(model, field) for field in SHAPE_FIELDS)
     return get_model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")

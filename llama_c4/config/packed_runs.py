@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedConfig, RunConfig
+from llama_c4.config.validation.custom_rules import list_single_model_parts
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
 
@@ -37,11 +38,12 @@ def compute_pack_key(config: RunConfig) -> str | None:
     Such runs have the same model shape, batch size, data, token budget and hardware settings.
 
     Return None if the run cannot share a process, because it already simulates several workers or uses a matrix
-    optimizer (such as Muon), a custom optimizer, full-batch training, `dynamics.*` measurements or data parallelism.
+    optimizer (such as Muon), a custom model or optimizer, callbacks, auxiliary losses, full-batch training,
+    `dynamics.*` measurements or data parallelism.
     """
     is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
     is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
-    if is_parallel or is_unpackable or list_measured_dynamics(config.dynamics):
+    if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None
     settings = flatten_keys(dataclasses.asdict(cast("Any", config)))
     shared = {

@@ -25,6 +25,7 @@ Terms used below:
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from typing import Annotated, Any, Literal
 
@@ -73,14 +74,23 @@ def _require_finite(arguments: dict[str, Any]) -> dict[str, Any]:
     return arguments
 
 
-@frozen
-class _CustomClass:
-    """A user-supplied class, instantiated by `config.class_path`."""
+IMPORT_PATH = r"^\w+(\.\w+)+$"
+Arguments = Annotated[dict[str, Any], AfterValidator(_require_finite)]
 
-    class_path: str = recipe(pattern=r"^\w+(\.\w+)+$")
-    """Dotted import path of the class: MODULE.CLASS."""
-    init_args: Annotated[dict[str, Any], AfterValidator(_require_finite)] = recipe()
-    """Additional constructor arguments. Each can be overridden as a setting, such as optim.init_args.betas."""
+
+@frozen
+class CustomClass:
+    """A user-supplied class or function with its arguments; see `config.instantiate`."""
+
+    class_path: str = recipe(pattern=IMPORT_PATH)
+    """Import path of the class or function, MODULE.NAME. Set it as _target_."""
+    init_args: Arguments = recipe()
+    """Its arguments. Set them next to _target_, or here if a setting of the section has the same name."""
+
+
+def _no_entries() -> Any:
+    """Default to an empty mapping, which is left out of the hash so that a config stays hashable."""
+    return dataclasses.field(default_factory=dict, hash=False)
 
 
 # --- model ------------------------------------------------------------------------------------------------------------
@@ -166,7 +176,23 @@ class SpeedrunConfig:
     """
 
 
-ModelConfig = Annotated[LlamaConfig | SpeedrunConfig, Field(discriminator="name")]
+@frozen
+class CustomModelConfig(CustomClass):
+    """Any `torch.nn.Module` that maps token ids [B, T] to logits [B, T, V]."""
+
+    name: Literal["custom"] = recipe()
+    """Model architecture. Select it with model=CHOICE."""
+    vocab_size: int = recipe(gt=1, le=65_536)
+    """Vocabulary size (V). Token ids are stored as uint16."""
+    context_length: int = recipe(gt=0)
+    """Sequence length (T): the number of prediction targets per sequence."""
+    num_parameters: int | None = observation(gt=0, default=None)
+    """Number of unique parameters. It is counted when the config is composed, and cannot be set."""
+    num_embedding_parameters: int | None = observation(ge=0, default=None)
+    """Number of parameters in nn.Embedding modules. It is counted when the config is composed, and cannot be set."""
+
+
+ModelConfig = Annotated[LlamaConfig | SpeedrunConfig | CustomModelConfig, Field(discriminator="name")]
 
 
 # --- optimizer and schedule -------------------------------------------------------------------------------------------
@@ -179,8 +205,39 @@ PerWorkerBeta = Beta | tuple[Beta, ...]
 PerWorkerClip = PositiveFloat | tuple[PositiveFloat | None, ...] | None
 
 
+Role = Literal["embedding", "head", "matrix", "norm", "scalar"]
+
+
 @frozen
-class AdamWConfig:
+class ParamGroupConfig:
+    """Parameters that get hyperparameters, or an optimizer, of their own."""
+
+    role: Role | tuple[Role, ...] | None = recipe(default=None)
+    """Select the parameters that have this role. If role and pattern are null, the group's name is its role."""
+    pattern: str | tuple[str, ...] | None = recipe(default=None)
+    """Select the parameters whose name matches this glob, such as layers.*.attention.*. A pattern takes precedence over
+    another group's role."""
+    lr_ratio: NonNegativeFloat | None = recipe(default=None)
+    """Learning rate of the group, as a multiple of optim.lr. Set at most one of lr_ratio and lr."""
+    lr: NonNegativeFloat | None = recipe(default=None)
+    """Peak learning rate of the group."""
+    weight_decay: NonNegativeFloat | None = recipe(default=None)
+    """Weight decay of all parameters in the group. null keeps the optimizer's rule."""
+    class_path: str | None = recipe(pattern=IMPORT_PATH, default=None)
+    """A second optimizer class, which updates this group. Set it as _target_."""
+    init_args: Arguments = recipe(default_factory=dict)
+    """Other options of the group, such as betas or rank, or the arguments of its optimizer. Set them directly in the
+    group."""
+
+
+@frozen
+class _OptimBase:
+    groups: Annotated[dict[str, ParamGroupConfig], recipe(before={})] = _no_entries()
+    """Parameter groups, by name."""
+
+
+@frozen
+class AdamWConfig(_OptimBase):
     """AdamW (Adam with decoupled weight decay)."""
 
     name: Literal["adamw"] = recipe()
@@ -200,7 +257,7 @@ class AdamWConfig:
 
 
 @frozen
-class AccumAdamWConfig:
+class AccumAdamWConfig(_OptimBase):
     """AdamW whose stored moments are updated once per window, from the window's mean gradient."""
 
     name: Literal["accum_adamw"] = recipe()
@@ -223,7 +280,7 @@ class AccumAdamWConfig:
 
 
 @frozen
-class SGDConfig:
+class SGDConfig(_OptimBase):
     """Gradient descent without momentum."""
 
     name: Literal["sgd"] = recipe()
@@ -237,7 +294,7 @@ class SGDConfig:
 
 
 @frozen
-class MomentumConfig:
+class MomentumConfig(_OptimBase):
     """SGD with heavy-ball or Nesterov momentum, or sign descent on the momentum (Signum)."""
 
     name: Literal["heavy_ball", "nesterov", "sign"] = recipe()
@@ -313,7 +370,7 @@ class EmbeddingAdamWConfig(NormsAdamWConfig):
 
 
 @frozen
-class _MatrixConfig:
+class _MatrixConfig(_OptimBase):
     """Settings shared by the matrix optimizers, which update the weight matrices of the layers."""
 
     lr: NonNegativeFloat = recipe()
@@ -418,7 +475,7 @@ class SpeedrunOptimConfig(_AnvilConfig):
 
 
 @frozen
-class CustomOptimConfig(_CustomClass):
+class CustomOptimConfig(_OptimBase, CustomClass):
     """Any `torch.optim.Optimizer` subclass, selected by its import path."""
 
     name: Literal["custom"] = recipe()
@@ -487,7 +544,15 @@ class ConstantConfig(_ScheduleBase):
     name: Literal["constant"] = recipe()
 
 
-LrScheduleConfig = Annotated[CosineConfig | WsdConfig | LinearConfig | ConstantConfig, Field(discriminator="name")]
+@frozen
+class CustomScheduleConfig(CustomClass):
+    """A torch scheduler, or a function from the step to a multiplier of the peak. It includes its own warm-up."""
+
+    name: Literal["custom"] = recipe()
+
+
+BuiltInScheduleConfig = CosineConfig | WsdConfig | LinearConfig | ConstantConfig
+LrScheduleConfig = Annotated[BuiltInScheduleConfig | CustomScheduleConfig, Field(discriminator="name")]
 
 
 # --- data -------------------------------------------------------------------------------------------------------------
@@ -687,7 +752,7 @@ class TokenFilesConfig(_DataBase):
 
 
 @frozen
-class CustomDataConfig(_CustomClass, _TextData):
+class CustomDataConfig(CustomClass, _TextData):
     """A user-supplied corpus class, selected by its import path."""
 
     name: Literal["custom"] = recipe()
@@ -1054,6 +1119,18 @@ class RunFolderConfig:
     """Action if this run has already finished: refuse (exit with an error), skip, or restart (rename the old folder and
     train from scratch).
     """
+    code_change: Literal["refuse", "accept", "restart"] = observation(before="refuse", default="refuse")
+    """Action if the code that a _target_ names has changed since this run started: refuse (exit with an error), accept
+    (the edit does not affect the results), or restart (rename the old folder and train from scratch).
+    """
+
+
+@frozen
+class CallbackConfig(CustomClass):
+    """A user-supplied object whose methods the training loop calls."""
+
+    affects_training: bool = recipe(default=False)
+    """Allow the callback to change weights, gradients or the optimizer. It then becomes part of the recipe."""
 
 
 @frozen
@@ -1072,3 +1149,7 @@ class RunConfig:
     runtime: RuntimeConfig
     logging: LoggingConfig
     run: RunFolderConfig
+    aux_losses: Annotated[dict[str, CustomClass], recipe(before={})] = _no_entries()
+    """Auxiliary losses, by name. They add to the gradient, but never to a reported loss."""
+    callbacks: Annotated[dict[str, CallbackConfig], observation(before={})] = _no_entries()
+    """Callbacks, by name."""

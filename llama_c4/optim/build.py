@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.class_path import load_custom_class
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.instantiate import bind_target
 from llama_c4.config.schema import (
     AccumAdamWConfig,
     AdamWConfig,
@@ -146,11 +146,11 @@ def load_custom_optimizer(optim: CustomOptimConfig) -> Callable[..., torch.optim
     """Import the custom optimizer class, bind its arguments, and test one step on a matrix and a vector.
 
     Raises:
-        ConfigError: `load_custom_class` rejects the class, or the step fails, e.g. because it needs a closure or sparse
+        ConfigError: `bind_target` rejects the class, or the step fails, e.g. because it needs a closure or sparse
             gradients.
     """
     reserved = {"params": "the model", "lr": "optim.lr", "weight_decay": "optim.weight_decay"}
-    factory = load_custom_class(optim, torch.optim.Optimizer, reserved=reserved)
+    factory = bind_target("optim", optim, base=torch.optim.Optimizer, reserved=reserved)
     parameters = [torch.ones(shape, requires_grad=True) for shape in ([2, 2], [2])]
     try:
         optimizer = factory([{"params": [p], "weight_decay": 0.0} for p in parameters], lr=optim.lr)

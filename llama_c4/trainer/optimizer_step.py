@@ -27,7 +27,11 @@ def get_active_observer(observer: UpdateObserver | None, update: Update) -> Upda
 
 
 class SingleModelEngine(AccumulatingEngine):
-    """Base class for engines that train a single model. Subclasses implement gradient accumulation."""
+    """Base class for engines that train a single model. Subclasses implement gradient accumulation.
+
+    Attributes:
+        loss_function: Maps (tokens, targets) to the summed loss. Auxiliary losses replace it before the first update.
+    """
 
     def __init__(
         self,
@@ -49,13 +53,13 @@ class SingleModelEngine(AccumulatingEngine):
         self._model, self._optimizer, self._runtime = model, optimizer, runtime
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer)
-        self._loss_fn = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
+        self.loss_function = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
         self.clear()
 
     def compute_loss(self, batch: Batch) -> Tensor:
         """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over tokens."""
         with self._runtime.autocast():
-            loss_sum: Tensor = self._loss_fn(batch.tokens, batch.targets)
+            loss_sum: Tensor = self.loss_function(batch.tokens, batch.targets)
         return loss_sum
 
     def _gradients(self) -> list[Tensor]:
@@ -96,6 +100,11 @@ class SingleModelEngine(AccumulatingEngine):
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the optimizer's parameter groups."""
         return iter(self._optimizer.param_groups)
+
+    @property
+    def model(self) -> nn.Module:
+        """The model with its training weights."""
+        return self._model
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:

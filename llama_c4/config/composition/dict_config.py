@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection
-from functools import cache
 from typing import Any, cast
 
 from hydra.core.hydra_config import HydraConfig
@@ -17,19 +16,19 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.compose import apply_cache_defaults, apply_presets, expand_home, restore_config
+from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
 from llama_c4.config.composition.hydra_compose import compose_hydra
-from llama_c4.config.composition.hydra_files import read_package
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
-from llama_c4.config.conf_files import CONTROL_GROUP, conf_dir, group_choices, sweeps_dir
+from llama_c4.config.conf_files import CONTROL_GROUP
+from llama_c4.config.custom_model import with_parameter_counts
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import get_fields
+from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, list_keys_to_unset
 from llama_c4.config.validation.validate import TreeValidator
-from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -45,8 +44,8 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     if "preset" not in config and {"model", "optim", "run"} <= {*sections}:  # a run's resolved config.yaml
         tree, unresolved = resolve_settings(config, sections)
         if not unresolved:
-            return restore_config(tree)
-    if missing := [name for name in get_fields(RunConfig) if name not in sections]:
+            return with_parameter_counts(restore_config(tree))
+    if missing := [name for name in get_fields(RunConfig) if name not in (*sections, *ENTRY_SCHEMAS)]:
         raise ConfigError(
             f"the config lacks the sections {', '.join(missing)}. Add `train` to its defaults list and "
             "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
@@ -59,14 +58,15 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     hydra = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
     overridden = {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
     explicit = overridden | {
-        key for key, value in values.items() if (key, format_value(value)) not in _list_built_in_values()
+        key for key, value in values.items() if (key, format_value(value)) not in list_built_in_values()
     }
     _unset_replaced_defaults(config, values, explicit)
+    complete_custom_sections(config, explicit=explicit)
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
     tree, unresolved = resolve_settings(config, names)
     expand_home(tree)
-    if values.get("data.name") != "c4":  # not the default corpus
+    if tree["data"].get("name") != "c4":  # not the default corpus
         explicit.add("data")
     if corpus := apply_cache_defaults(tree, unresolved, explicit):
         default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
@@ -82,9 +82,10 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     }
     errors = apply_presets(config, tree, explicit, choices)
     errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
-    return TreeValidator(
+    validator = TreeValidator(
         tree, {}, copy.deepcopy(tree), is_saved=False, errors=errors, invalid_keys=set(unresolved)
-    ).validate()
+    )
+    return with_parameter_counts(validator.validate())
 
 
 def is_multirun_job() -> bool:
@@ -106,18 +107,3 @@ def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explici
     for quantity, keys in EXCLUSIVE_KEYS.items():
         if len(given := [f"{key}={values[key]}" for key in keys if key in values]) > 1:
             raise ConfigError(f"{' and '.join(given)} each set {quantity}. Set all but one to null.")
-
-
-@cache
-def _list_built_in_values() -> set[tuple[str, str]]:
-    """List the (dotted key, unresolved value) pairs of all built-in files."""
-    pairs = set()
-    for group in group_choices():
-        for path in (path for root in (conf_dir(), sweeps_dir()) for path in (root / group).glob("*.yaml")):
-            text = read_text(path)
-            package = (read_package(text) or group).removeprefix("_global_")
-            tree: Any = OmegaConf.to_container(OmegaConf.create(text))
-            pairs |= {
-                (key, format_value(value)) for key, value in flatten_keys(tree, f"{package}.".lstrip(".")).items()
-            }
-    return pairs

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +22,13 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, initialize_hydra
+from llama_c4.config.composition.custom_sections import complete_custom_sections
+from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.conf_files import conf_dir, group_choices
+from llama_c4.config.conf_files import conf_dir, group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import get_fields
+from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields
 from llama_c4.config.overrides.group_choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
 from llama_c4.config.overrides.hints import explain_syntax
 from llama_c4.config.overrides.parser import Override, Request, read_overrides
@@ -44,8 +45,11 @@ class MergedDefaults:
         files: The files that were read.
     """
 
-    def __init__(self, config: DictConfig, file_log: FileLog) -> None:
+    def __init__(self, config: DictConfig, file_log: FileLog, custom_groups: Sequence[str]) -> None:
         OmegaConf.set_struct(config, False)
+        user_files = [file for file in file_log.loaded if not _is_built_in(file.path) or _names_target(file)]
+        explicit = {key for file in user_files for key in file.settings}
+        complete_custom_sections(config, explicit=explicit, requested=custom_groups)
         self.choices = {str(group): str(choice) for group, choice in config.hydra.runtime.choices.items()}
         self.files = file_log.loaded
         self._pickled = pickle.dumps(config)  # unpickling is several times as fast as deepcopy
@@ -66,6 +70,15 @@ class MergedDefaults:
 
     def _read_modification_times(self) -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in self._user_paths if path.exists()}
+
+
+def _is_built_in(path: Path) -> bool:
+    return path.is_relative_to(conf_dir()) or path.is_relative_to(sweeps_dir())
+
+
+def _names_target(file: LoadedFile) -> bool:
+    """Check whether a file names a target, so that its other keys are that target's arguments."""
+    return any(key.endswith(("._target_", ".class_path")) for key in file.settings)
 
 
 _merge_cache: dict[tuple[object, ...], MergedDefaults] = {}
@@ -147,21 +160,24 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
 def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
     """Merge the selected files; also return an error message for each group whose choice does not exist."""
     groups = {o.key: o for o in (*request.choices.values(), *request.hydra) if o.is_group and not o.is_sweep}
+    merge = partial(
+        _merge, request.folders, [group for group in CUSTOM_GROUPS if f"{group}._target_" in request.values]
+    )
     try:
-        return _merge(groups.values(), request.folders), {}
+        return merge(groups.values()), {}
     except ConfigError as error:
         missing = {key: hint for key, choice in groups.items() if (hint := explain_choice(choice, request.folders))}
         if not missing:
             raise ConfigError(*request.errors, *error.messages) from error
     try:
-        return _merge((choice for key, choice in groups.items() if key not in missing), request.folders), missing
+        return merge(choice for key, choice in groups.items() if key not in missing), missing
     except ConfigError as error:
         raise ConfigError(*request.errors, *missing.values(), *error.messages) from error
 
 
-def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaults:
+def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Iterable[Override]) -> MergedDefaults:
     overrides = [choice.for_hydra for choice in choices]
-    cache_key, overrides_text = (*overrides, *folders), " ".join(overrides)
+    cache_key, overrides_text = (*overrides, *folders, *custom_groups), " ".join(overrides)
     if cache_key in _merge_cache and not _merge_cache[cache_key].is_stale():
         return _merge_cache[cache_key]
     with initialize_hydra(folders) as file_log:
@@ -179,7 +195,7 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
             raise ConfigError(*hints or [_explain_failure(overrides_text, error)]) from error
     if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
         raise ConfigError(f"{overrides_text}: a file whose name starts with _ can only be included by other files")
-    missing_groups = [name for name in get_fields(RunConfig) if name not in config.keys()]  # noqa: SIM118
+    missing_groups = [name for name in get_fields(RunConfig) if name not in (*config.keys(), *ENTRY_SCHEMAS)]
     unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
     missing_groups += [group for group in unset if not config.hydra.runtime.choices.get(group)]
     if errors := [
@@ -188,7 +204,9 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
     ]:
         raise ConfigError(*errors)
     _reapply_plugin_files(config, file_log)
-    _merge_cache[cache_key] = MergedDefaults(config, file_log)
+    for name in get_fields(RunConfig).keys() - config.keys():  # deselected with ~callbacks
+        OmegaConf.update(config, name, {}, force_add=True)
+    _merge_cache[cache_key] = MergedDefaults(config, file_log, custom_groups)
     return _merge_cache[cache_key]
 
 

@@ -15,6 +15,7 @@ ALIASES = {
     "scheduler": "lr_schedule",
     "lr_scheduler": "lr_schedule",
     "dataset": "data",
+    **{f"{group}.class_path": f"{group}._target_" for group in ("model", "optim", "lr_schedule", "data")},
     "training.tokens_per_parameters": "training.tokens_per_parameter",
 }
 """Alternative names of a group, which also apply to its keys, or of a setting."""
@@ -23,7 +24,8 @@ ALIASES = {
 def resolve_alias(key: str) -> str:
     """Return the standard name of a config group or dotted key."""
     root, dot, rest = key.partition(".")
-    return ALIASES.get(key) or f"{ALIASES.get(root, root)}{dot}{rest}"
+    key = f"{ALIASES.get(root, root)}{dot}{rest}"
+    return ALIASES.get(key, key)
 
 
 def translate_flags(arguments: Iterable[str]) -> list[str]:

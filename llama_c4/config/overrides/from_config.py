@@ -7,8 +7,10 @@ from typing import Any, cast
 
 from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names, group_choices
+from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import ENTRY_SCHEMAS, to_schema_key
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.group_choices import find_variant_choice
 from llama_c4.config.schema import PackedConfig, RunConfig, TopologyConfig
@@ -33,11 +35,17 @@ def to_overrides(config: RunConfig) -> list[str]:
         defaults[FIT_MICRO_BATCH] = False  # overriding micro_batch_size disables its automatic reduction
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
         settings |= {key: defaults[key] for key in _LEGACY_WANDB_DEFAULTS}
-    changed = [key for key, value in settings.items() if key not in defaults or not _is_same(defaults[key], value)]
+    settings = {key: value for key, value in settings.items() if key not in COUNTED_KEYS}
+    changed = [
+        key
+        for key, value in settings.items()
+        if (not _is_same(defaults[key], value) if key in defaults else not _is_entry_default(key, value))
+    ]
     unset_implicitly = list_keys_to_unset({key: settings[key] for key in changed if settings[key] is not None})
     override_keys = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in unset_implicitly]
-    overrides = [*choices, *(format_override(key, settings[key]) for key in override_keys)]
-    composed = flatten_keys(dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))))
+    overrides = [*choices, *(format_override(_spell(key), settings[key]) for key in override_keys)]
+    recomposed = compose_config(overrides, follows_cache=False, runs_user_code=False)
+    composed = flatten_keys(dataclasses.asdict(cast("Any", recomposed)))
     mismatched = [
         key for key, value in settings.items() if not key.startswith(_FOLDER_KEYS) and composed.get(key) != value
     ]
@@ -51,11 +59,22 @@ def format_override(key: str, value: Any) -> str:
     return f"{key}={to_hydra_value(value)}"
 
 
+def _is_entry_default(key: str, value: Any) -> bool:
+    """Check whether a setting that no YAML file has can be omitted, such as `optim.groups.head.pattern=null`."""
+    if key in ENTRY_SCHEMAS:
+        return True
+    return to_schema_key(key) in ENTRY_SCHEMAS and ".init_args." not in key and value in (None, {})
+
+
+def _spell(key: str) -> str:
+    return key.removesuffix("class_path") + "_target_" if key.endswith(".class_path") else key
+
+
 def _infer_choices(config: RunConfig) -> list[str]:
     """Select each group's closest choice: the model by its shape, and the other groups by their `name` setting."""
-    shape = tuple(getattr(config.model, field) for field in SHAPE_FIELDS)
+    shape = tuple(getattr(config.model, field, 0) for field in SHAPE_FIELDS)
     names = {
-        "model": get_model_names().get(shape, "llama"),
+        "model": get_model_names().get(shape, "custom" if config.model.name == "custom" else "llama"),
         "optim": config.optim.name,
         "lr_schedule": config.lr_schedule.name,
         "data": config.data.name,

@@ -14,7 +14,7 @@ from typing import Any
 
 from llama_c4.config.composition.search_path import CONFIG_DIR
 from llama_c4.config.conf_files import CONTROL_GROUP, group_choices, list_choices, sweeps_dir
-from llama_c4.config.fields import get_fields, get_sections, get_variants
+from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields, get_sections, get_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
@@ -44,7 +44,7 @@ def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None
         return None
     valid_choices = list_choices(group, folders)
     if choice.prefix == "~":
-        is_required = group in get_fields(RunConfig)
+        is_required = group in get_fields(RunConfig).keys() - ENTRY_SCHEMAS
         return f"{choice.text}: {group} is required. Choose one of {', '.join(valid_choices)}." if is_required else None
     if value in valid_choices:
         return None

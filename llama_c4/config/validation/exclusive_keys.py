@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from operator import attrgetter
 from typing import Any
 
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 
 EXCLUSIVE_KEYS = {
     "the budget": ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates"),
@@ -50,6 +50,8 @@ def is_local_tokenizer(tokenizer: str) -> bool:
 def check_exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
     """Yield an error for each quantity that is set by no key or by several. `overridden` lists command-line keys."""
     for quantity, keys in EXCLUSIVE_KEYS.items():
+        if keys[0].startswith("lr_schedule.") and isinstance(config.lr_schedule, CustomScheduleConfig):
+            continue
         values = {key: attrgetter(key)(config) for key in keys}
         set_keys = [key for key in keys if values[key] is not None]
         if not set_keys:

@@ -21,6 +21,8 @@ from llama_c4.config.schema import (
     AdamWConfig,
     C4FilesConfig,
     ConstantConfig,
+    CustomModelConfig,
+    CustomScheduleConfig,
     DynamicsConfig,
     DynamicsName,
     ElementwiseConfig,
@@ -36,6 +38,7 @@ from llama_c4.config.schema import (
     TrainerConfig,
     WsdConfig,
 )
+from llama_c4.config.validation.custom_rules import check_custom_parts
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
@@ -92,6 +95,8 @@ def check_dependent_keys(config: RunConfig) -> Iterator[str]:
 
 def check_attention(config: RunConfig) -> Iterator[str]:
     model = config.model
+    if isinstance(model, CustomModelConfig):
+        return
     if isinstance(model, SpeedrunConfig):
         if model.document_begin >= model.vocab_size:
             yield (
@@ -232,7 +237,7 @@ def check_extension(config: RunConfig) -> Iterator[str]:
             f"{prefix} the decay of lr_schedule={schedule.name} depends on the budget. "
             "Select lr_schedule=wsd or constant."
         )
-    if schedule.warmup_fraction is not None:
+    if not isinstance(schedule, CustomScheduleConfig) and schedule.warmup_fraction is not None:
         yield (
             f"{prefix} lr_schedule.warmup_fraction={schedule.warmup_fraction} is relative to the budget. "
             "Set lr_schedule.warmup_steps=NUMBER."
@@ -463,4 +468,5 @@ RULES = (
     check_matrix_optimizer,
     check_loader,
     check_data_source,
+    check_custom_parts,
 )

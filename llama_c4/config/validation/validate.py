@@ -20,6 +20,8 @@ from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir, group_choices
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
+    CUSTOM_GROUPS,
+    ENTRY_SCHEMAS,
     Leaf,
     find_leaf,
     get_fields,
@@ -34,6 +36,7 @@ from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.group_choices import find_variant_choice, format_variant_overrides
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.custom_arguments import fold_custom_arguments, spell_as_target
 from llama_c4.config.validation.messages import UNKNOWN_KEY, format_invalid_value, format_missing_value
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.config.yaml_io import read_tree
@@ -125,6 +128,9 @@ class TreeValidator:
         Raises:
             ConfigError: The tree is invalid. The message lists every error in structure, types, bounds and rules.
         """
+        self.fallback = copy.deepcopy(self.fallback) if _has_custom_parts(self.fallback) else self.fallback
+        fold_custom_arguments(self.fallback, ())
+        self.errors += fold_custom_arguments(self.tree, self.overrides)
         _fill_missing(self.tree, self.fallback)
         reported = self._check_variants()
         config, schema_errors = _validate_schema(self.tree)
@@ -134,7 +140,7 @@ class TreeValidator:
         if config is not None:
             self.errors += check_rules(config, overridden=self.overrides, invalid_keys=self.invalid_keys)
         if config is None or self.errors:
-            raise ConfigError(*dict.fromkeys(self.errors))
+            raise ConfigError(*dict.fromkeys(map(spell_as_target, self.errors)))
         return config
 
     def _check_variants(self) -> set[str]:
@@ -142,7 +148,7 @@ class TreeValidator:
         reported: set[str] = set()
         for group, info in get_fields(RunConfig).items():
             variants, section = get_variants(info), self.tree.get(group)
-            if None in variants or not isinstance(section, dict):
+            if not variants or None in variants or not isinstance(section, dict):
                 continue
             name, selected_name = section.get("name"), get_dotted(self.fallback, f"{group}.name")
             reference_name = name if selected_name is None else selected_name
@@ -170,7 +176,7 @@ class TreeValidator:
                 keys = _list_nested_keys(key, section.pop(name), self.overrides)
                 self.errors += [self._explain_unknown(k) for k in keys if k not in self.invalid_keys]
             elif kind == "missing":
-                if key not in self.invalid_keys and _parent(key) not in misspelled:
+                if spell_as_target(key) not in self.invalid_keys and _parent(key) not in misspelled:
                     self.errors.append(self._explain_missing(key))
             elif key not in leaves():
                 self.errors.append(_explain_invalid_section(key, section[name]))
@@ -201,9 +207,6 @@ class TreeValidator:
                 f"{text}: {group} is not a config section. Start the file with the same `# @package` line as the "
                 "other files of its group."
             )
-        if get_dotted(self.tree, f"{group}.name") == "custom":
-            argument = f"{group}.init_args.{key.removeprefix(f'{group}.')}"
-            return f"{text}: unknown setting. To pass it to the class, use {argument}; otherwise remove it."
         if variants and get_dotted(self.tree, f"{group}.name") is not None:
             listed = " and ".join(", ".join(names[:3]) + (", …" if len(names) > 3 else "") for names in variants)
             choices = " or ".join(f"{group}={find_variant_choice(group, names[0])}" for names in variants)
@@ -252,6 +255,12 @@ def _validate_schema(tree: Tree) -> tuple[RunConfig | None, dict[str, _SchemaErr
         if key not in errors or errors[key].entry is None:
             errors[key] = _SchemaError(details["type"], section, name, entry)
     return None, errors
+
+
+def _has_custom_parts(tree: Tree) -> bool:
+    """Check whether folding would change a tree. Fallback trees are shared, and copying each would slow down sweeps."""
+    has_entries = any(get_dotted(tree, key) for key in ENTRY_SCHEMAS)
+    return has_entries or any(get_dotted(tree, f"{group}.name") == "custom" for group in CUSTOM_GROUPS)
 
 
 def _parent(key: str) -> str:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Generator, Iterable
 from typing import Protocol, final, runtime_checkable
 
-from llama_c4.config.class_path import load_custom_class
+from llama_c4.config.instantiate import bind_target
 from llama_c4.config.schema import CustomDataConfig
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
 
@@ -41,5 +41,5 @@ class CustomCorpus:
 
     def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
-        corpus: Corpus = load_custom_class(self._data, Corpus, reserved={})()
+        corpus: Corpus = bind_target("data", self._data, base=Corpus)()
         yield from parse_documents(({"text": text} for text in corpus.texts(split)), split, read_progress)

@@ -1,0 +1,1 @@
+# No callbacks. Add one with +callbacks.NAME._target_=my_code.MyCallback

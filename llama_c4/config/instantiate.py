@@ -1,0 +1,345 @@
+"""Import and call the class or function that a `_target_` names, after checking the arguments against its signature.
+
+The rules are those of `hydra.utils.instantiate`, including nested targets, `_partial_` and `_args_`. In addition,
+arguments are checked before anything is called, and converted to their annotated types.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import cache, partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
+
+from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.formatting import format_value
+from llama_c4.config.schema import CustomClass
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
+
+TARGET_KEY = "_target_"
+_HYDRA_KEYS = (TARGET_KEY, "_partial_", "_args_", "_convert_", "_recursive_")
+_PACKAGE_DIR = Path(__file__).resolve().parents[1]
+
+
+@dataclass(frozen=True)
+class BoundTarget:
+    """A class or function with its checked arguments. Every call instantiates the nested targets again.
+
+    Attributes:
+        subject: The setting that names it, such as `optim._target_=heavyball.SOAP`, for messages.
+        factory: The class or function.
+        arguments: Keyword arguments from the config.
+        parameters: The named parameters of its signature.
+        base: The type that a call must return.
+        positional: Leading positional arguments (`_args_`).
+    """
+
+    subject: str
+    factory: Callable[..., Any]
+    arguments: Mapping[str, Any]
+    parameters: Mapping[str, inspect.Parameter]
+    base: type = object
+    positional: tuple[Any, ...] = ()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the target. Raises its own errors, or ConfigError if the result is not a `base`."""
+        result = self.factory(*_build(self.positional), *args, **{**_build(dict(self.arguments)), **kwargs})
+        if not isinstance(result, self.base):
+            raise ConfigError(f"{self.subject}: expected {_name_type(self.base)}, but got a {type(result).__name__}.")
+        return result
+
+
+class _Partial:
+    """A nested target with `_partial_: true`, which is passed on without being called."""
+
+    def __init__(self, target: BoundTarget) -> None:
+        self.target = target
+
+
+class AttributeDict(dict[str, Any]):
+    """A mapping argument that also allows `config.key`, like the `DictConfig` that Hydra would pass."""
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            raise AttributeError(f"no setting {name!r} among {', '.join(self)}") from None
+
+
+def bind_target(
+    key: str,
+    config: CustomClass,
+    *,
+    base: type = object,
+    reserved: Mapping[str, str] | None = None,
+    offered: Mapping[str, Any] | None = None,
+) -> BoundTarget:
+    """Import a section's target and check its arguments. The module may be in the working directory.
+
+    Args:
+        key: The section's dotted key, such as `optim` or `callbacks.norms`.
+        base: The type of the object that the target must create.
+        reserved: Arguments that the caller passes, each mapped to what sets it, for messages.
+        offered: Values for parameters of these names, if the target has them and the config does not set them.
+
+    Raises:
+        ConfigError: The target does not exist, or the arguments do not match its signature. Lists all errors.
+    """
+    factory = import_target(key, config.class_path, base=base)
+    subject = f"{key}.{TARGET_KEY}={config.class_path}"
+    return _bind(key, subject, factory, config.init_args, base=base, reserved=reserved or {}, offered=offered or {})
+
+
+def import_target(key: str, path: str, *, base: type = object) -> Callable[..., Any]:
+    """Import a class or function from its dotted path.
+
+    Raises:
+        ConfigError: The import fails, or the path names neither a function nor a subclass of `base`.
+    """
+    subject = f"{key}.{TARGET_KEY}={path}"
+    if "" not in sys.path:
+        sys.path.append("")  # kept for the class's lazy imports; the Python API removes it when its call ends
+    *parents, name = path.split(".")
+    owner: Any = None
+    for depth, part in enumerate(parents, start=1):
+        module_name = ".".join(parents[:depth])
+        try:
+            is_class = isinstance(getattr(owner, "__dict__", {}).get(part), type)
+            owner = getattr(owner, part) if is_class else _import_member(owner, module_name)
+        except (Exception, SystemExit) as error:  # a user's module can raise anything
+            is_missing = isinstance(error, ModuleNotFoundError) and error.name == module_name
+            hint = _suggest_installation(module_name) if is_missing else "Fix the module or choose another class."
+            reason = "no such module" if is_missing else describe_exception(error)
+            raise ConfigError(f"{subject}: cannot import {module_name} ({reason}). {hint}") from error
+    with translate_user_errors(subject, "the import"):  # packages may import their members lazily
+        factory = getattr(owner, name, None)
+    if issubclass(factory, base) if isinstance(factory, type) else callable(factory):
+        return factory  # type: ignore[return-value]
+    classes = [k for k, v in vars(owner).items() if isinstance(v, type) and issubclass(v, base) and v is not base]
+    similar = get_close_matches(name, classes, n=3) if len(classes) > 12 else classes
+    raise ConfigError(
+        f"{subject}: expected {_name_type(base)}, but {'.'.join(parents)} has no such class. "
+        f"{'Similar' if len(classes) > 12 else 'Available'}: {', '.join(similar) or 'none'}."
+    )
+
+
+def _import_member(owner: Any, module_name: str) -> Any:
+    """Import a module or, if there is none of that name, get the attribute of its parent."""
+    try:
+        return import_module(module_name)
+    except ModuleNotFoundError as error:
+        if error.name == module_name and hasattr(owner, name := module_name.rpartition(".")[2]):
+            return getattr(owner, name)
+        raise
+
+
+def _suggest_installation(module_name: str) -> str:
+    if module_name in ("heavyball", "schedulefree"):
+        return "Install it with the extra `optimizers`: pip install '.[optimizers]'"
+    return "Install it, or start from the folder that contains it, or add that folder to PYTHONPATH."
+
+
+def _name_type(base: type) -> str:
+    names = {"Module": "a torch.nn.Module", "Optimizer": "a torch.optim.Optimizer", "object": "a class or function"}
+    return names.get(base.__name__, f"a class with the methods of {base.__name__}")
+
+
+def list_nested_targets(key: str, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield (dotted key, import path) for each `_target_` within the arguments, without importing anything."""
+    if isinstance(value, Mapping) and TARGET_KEY in value:
+        yield key, str(value[TARGET_KEY])
+    items = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
+    for name, item in items:
+        yield from list_nested_targets(f"{key}.{name}", item)
+
+
+@contextmanager
+def translate_user_errors(subject: str, action: str, error_type: type[Exception] = ConfigError) -> Iterator[None]:
+    """Report an exception in user code as a one-line error that gives its file and line.
+
+    Args:
+        subject: The setting that names the code, such as `model._target_=my_model.GPT`.
+        action: What was running, such as `the constructor`.
+    """
+    try:
+        yield
+    except (UserError, TrainingError):
+        raise
+    except Exception as error:  # user code may raise anything
+        raise error_type(f"{subject}: {action} failed with {describe_exception(error)}") from error
+
+
+def describe_exception(error: BaseException) -> str:
+    """Format an exception with its innermost location outside torch and this package."""
+    frames = traceback.extract_tb(error.__traceback__)
+    outside = [
+        frame
+        for frame in frames
+        if not Path(frame.filename).is_relative_to(_PACKAGE_DIR)
+        and not re.search(r"^<|/(torch|importlib)/|/contextlib\.py$", frame.filename)
+    ]
+    location = f" ({Path(outside[-1].filename).name}, line {outside[-1].lineno})" if outside else ""
+    return f"{type(error).__name__}: {error}{location}"
+
+
+# --- arguments --------------------------------------------------------------------------------------------------------
+
+
+def _bind(
+    key: str,
+    subject: str,
+    factory: Callable[..., Any],
+    values: Mapping[str, Any],
+    *,
+    base: type,
+    reserved: Mapping[str, str],
+    offered: Mapping[str, Any],
+) -> BoundTarget:
+    signature = _read_signature(factory).parameters.values()
+    parameters = {p.name: p for p in signature if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
+    has_var_kwargs = any(p.kind is p.VAR_KEYWORD for p in signature)
+    label, errors = getattr(factory, "__name__", "the target"), []
+    is_recursive = values.get("_recursive_") is not False
+    positional = tuple(_bind_nested(f"{key}._args_", list(values.get("_args_") or ())))
+    arguments = {name: value for name, value in offered.items() if name in list(parameters)[len(positional) :]}
+    for name, value in values.items():
+        assignment = f"{key}.{name}={format_value(value)}"
+        if name in _HYDRA_KEYS:
+            continue
+        if name in reserved:
+            errors.append(f"{assignment}: this argument is set by {reserved[name]}. Remove it.")
+            continue
+        if name not in parameters and (reason := _check_unlisted(key, name, factory, has_var_kwargs, reserved)):
+            errors.append(f"{assignment}: {label} has no argument {name}; {reason}")
+            continue
+        try:
+            arguments[name] = _convert(f"{key}.{name}", value, parameters.get(name)) if is_recursive else value
+        except ValidationError:
+            errors.append(f"{assignment}: expected {inspect.formatannotation(parameters[name].annotation)}.")
+        except ConfigError as error:
+            errors += error.messages
+    for name, parameter in list(parameters.items())[len(positional) :]:
+        is_given = name in (*reserved, *values, *arguments) or values.get("_partial_")
+        if parameter.default is parameter.empty and not is_given:
+            errors.append(f"{key}.{name} has no value, but {label} requires it. Set {key}.{name}=VALUE.")
+    if errors:
+        raise ConfigError(*errors)
+    return BoundTarget(subject, factory, arguments, parameters, base, positional)
+
+
+def _check_unlisted(
+    key: str, name: str, factory: Callable[..., Any], has_var_kwargs: bool, reserved: Mapping[str, str]
+) -> str | None:
+    """Return a hint if an argument that the signature does not list is invalid.
+
+    A signature with `**kwargs` accepts every name, including a typo that then has no effect. Such a name is accepted if
+    the source code mentions it, rejected if it resembles a known name, and otherwise accepted with a warning.
+    """
+    owners = inspect.getmro(factory)[:-1] if isinstance(factory, type) and has_var_kwargs else (factory,)
+    listed = [p for owner in owners for p in _read_signature(owner).parameters.values()]
+    names = [p.name for p in listed if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and p.name not in reserved]
+    if not has_var_kwargs:
+        similar = get_close_matches(name, names, n=1)
+        return f"did you mean {key}.{similar[0]}?" if similar else f"valid arguments: {', '.join(names) or 'none'}"
+    if name in names or any(name in _read_identifiers(owner) for owner in owners):
+        return None
+    if similar := get_close_matches(name, names, n=1, cutoff=0.85):
+        return f"did you mean {key}.{similar[0]}?"
+    _warn_unchecked(f"{key}.{name}", getattr(factory, "__name__", "the target"))
+    return None
+
+
+@cache
+def _read_identifiers(owner: Any) -> frozenset[str]:
+    with suppress(OSError, TypeError):
+        return frozenset(re.findall(r"\w+", inspect.getsource(owner)))
+    return frozenset()
+
+
+@cache  # warn once per sweep instead of once per job
+def _warn_unchecked(key: str, label: str) -> None:
+    logger.warning(f"{key} is passed to the **kwargs of {label}, so it cannot be checked and may have no effect")
+
+
+def _read_signature(factory: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature. Annotations are evaluated, unless some use names that are undefined at run time."""
+    try:
+        return inspect.signature(factory, eval_str=True)
+    except ValueError:  # compiled code without a signature
+        return inspect.signature(lambda *args, **kwargs: None)
+    except (NameError, AttributeError, TypeError, SyntaxError):
+        if sys.version_info >= (3, 14):  # unquoted annotations are deferred, and would raise the same error again
+            from annotationlib import Format
+
+            return inspect.signature(factory, annotation_format=Format.STRING)
+        return inspect.signature(factory)
+
+
+def _convert(key: str, value: Any, parameter: inspect.Parameter | None) -> Any:
+    """Convert a config value to its parameter's type, such as a list to a tuple or a mapping to a dataclass."""
+    if parameter is None or (isinstance(value, Mapping) and TARGET_KEY in value):
+        return _bind_nested(key, value)
+    annotation = parameter.annotation
+    is_annotated = annotation not in (parameter.empty, Any, object) and not isinstance(annotation, str)
+    if isinstance(value, Mapping) and is_annotated and _is_config_class(annotation):
+        subject = f"{key} ({annotation.__name__})"
+        return _bind(key, subject, annotation, value, base=object, reserved={}, offered={})
+    if not is_annotated or any(list_nested_targets(key, value)) or (value is None and parameter.default is None):
+        value = _bind_nested(key, value)
+        return tuple(value) if isinstance(value, list) and isinstance(parameter.default, tuple) else value
+    try:
+        adapter = TypeAdapter(annotation, config=ConfigDict(strict=True, arbitrary_types_allowed=True))
+    except PydanticUserError:
+        return value
+    return adapter.validate_json(json.dumps(value))
+
+
+def _is_config_class(annotation: Any) -> bool:
+    """Check whether an annotation is a class that a mapping can provide the arguments of, such as a dataclass."""
+    return isinstance(annotation, type) and annotation.__module__ not in ("builtins", "typing", "collections.abc")
+
+
+def _bind_nested(key: str, value: Any) -> Any:
+    """Replace each mapping that has a `_target_` by a `BoundTarget`."""
+    if isinstance(value, list):
+        return [_bind_nested(f"{key}.{index}", item) for index, item in enumerate(value)]
+    if not isinstance(value, Mapping):
+        return value
+    if TARGET_KEY not in value:
+        return AttributeDict({name: _bind_nested(f"{key}.{name}", item) for name, item in value.items()})
+    path = str(value[TARGET_KEY])
+    if not re.fullmatch(r"\w+(\.\w+)+", path):
+        raise ConfigError(f"{key}.{TARGET_KEY}={path}: expected an import path such as torch.nn.GELU.")
+    target = _bind(
+        key, f"{key}.{TARGET_KEY}={path}", import_target(key, path), value, base=object, reserved={}, offered={}
+    )
+    return _Partial(target) if value.get("_partial_") else target
+
+
+def _build(value: Any) -> Any:
+    """Instantiate the nested targets in a value. Containers are copied, so that a target cannot modify the config."""
+    if isinstance(value, BoundTarget):
+        return value()
+    if isinstance(value, _Partial):
+        target = value.target
+        if not target.arguments and not target.positional:  # libraries may require a class, as wrappers do
+            return target.factory
+        return partial(target.factory, *_build(target.positional), **_build(dict(target.arguments)))
+    if type(value) in (list, tuple):
+        return type(value)(map(_build, value))
+    if type(value) in (dict, AttributeDict):
+        return type(value)({name: _build(item) for name, item in value.items()})
+    return value

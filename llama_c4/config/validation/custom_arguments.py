@@ -1,0 +1,99 @@
+"""Convert Hydra's spelling of a target, `_target_` next to its arguments, to the stored `class_path` and `init_args`.
+
+The stored form keeps a target's arguments apart from the section's settings. An *entry* is one named item of
+`callbacks`, `aux_losses` or `optim.groups`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+from functools import cache
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields, get_variants
+from llama_c4.config.formatting import format_value
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.messages import translate_validation_error
+
+
+def fold_custom_arguments(tree: dict[str, Any], overridden: Collection[str]) -> list[str]:
+    """Rewrite the custom sections and the entries in place. Remove the invalid entries, and return their errors.
+
+    Args:
+        overridden: Keys given on the command line, which win if an argument is spelled in both ways.
+    """
+    for group in CUSTOM_GROUPS:
+        if get_dotted(tree, f"{group}.name") == "custom":
+            _fold(tree[group], group, get_variants(get_fields(RunConfig)[group])["custom"], overridden)
+    errors = []
+    for key, schema in ENTRY_SCHEMAS.items():
+        parent_key, _, field = key.rpartition(".")
+        parent = get_dotted(tree, parent_key)
+        if not isinstance(parent, dict) or field not in parent:
+            continue
+        entries = {} if parent[field] is None else parent[field]
+        if not isinstance(entries, dict):
+            errors.append(f"{key}={format_value(entries)}: expected named entries. Set {key}.NAME.KEY=VALUE.")
+            entries = {}
+        elif "_target_" in entries:  # a file with a single entry, which is named after its class
+            entries = {str(entries["_target_"]).rpartition(".")[2].lower(): entries}
+        parent[field] = {}
+        for name, entry in entries.items():
+            if entry is None:  # disables an entry of a file
+                continue
+            if entry_errors := _check_entry(entry, key, name, schema, overridden):
+                errors += entry_errors
+            else:
+                parent[field][name] = entry
+    return errors
+
+
+def _check_entry(entry: Any, key: str, name: str, schema: type, overridden: Collection[str]) -> list[str]:
+    if not re.fullmatch(r"[\w-]{1,64}", name, re.ASCII):
+        return [f"{key}.{name}: expected a name of at most 64 letters, digits, _ and -. Rename it."]
+    if not isinstance(entry, dict):
+        example = "lr_ratio=NUMBER" if key == "optim.groups" else "_target_=MODULE.CLASS"
+        return [f"{key}.{name}={format_value(entry)}: expected a mapping. Set {key}.{name}.{example}."]
+    _fold(entry, f"{key}.{name}", schema, overridden)
+    try:
+        _get_adapter(schema).validate_json(json.dumps(entry))
+    except ValidationError as error:
+        messages = translate_validation_error(error, schema, entry, prefix=f"{key}.{name}.").values()
+        return [spell_as_target(message) for message in messages]
+    return []
+
+
+def spell_as_target(message: str) -> str:
+    """Name the key `class_path` as users write it."""
+    return message.replace(".class_path", "._target_")
+
+
+@cache
+def _get_adapter(schema: type) -> TypeAdapter[Any]:
+    return TypeAdapter(schema)
+
+
+def _fold(section: dict[str, Any], key: str, schema: type, overridden: Collection[str]) -> None:
+    if "_target_" in section:
+        section["class_path"] = section.pop("_target_")
+    for name in ("_partial_", "_convert_"):  # the framework calls the target, and passes plain containers
+        section.pop(name, None)
+    if section.get("init_args") is None:
+        section["init_args"] = {}
+    if not isinstance(arguments := section["init_args"], dict):
+        return
+    for name in [name for name in section if name not in get_fields(schema)]:
+        value = section.pop(name)
+        if f"{key}.init_args.{name}" not in overridden:
+            arguments[name] = _merge(arguments.get(name), value)
+
+
+def _merge(old: Any, new: Any) -> Any:
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return new
+    return old | {name: _merge(old.get(name), value) for name, value in new.items()}
