@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -31,7 +31,14 @@ class SingleModelEngine(AccumulatingEngine):
 
     Attributes:
         loss_function: Maps (tokens, targets) to the summed loss. Auxiliary losses replace it before the first update.
+        before_optimizer_step: Optional hook that is called while `p.grad` holds the unclipped gradient of the update's
+            mean loss, and the optimizer's groups hold the update's learning rates.
+        hook_modifies_gradients: If True, the norm, clipping and the step use the gradients that the hook leaves. If
+            False, the hook sees copies, and results are bit-identical to those without it.
     """
+
+    before_optimizer_step: Callable[[Update], None] | None = None
+    hook_modifies_gradients = False
 
     def __init__(
         self,
@@ -80,15 +87,19 @@ class SingleModelEngine(AccumulatingEngine):
         (lr,) = lrs
         if num_targets == 0:
             raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
+        divisor = num_targets
+        if self.before_optimizer_step is not None:
+            set_lr(self._optimizer, lr)
+            divisor = self._call_hook(self.before_optimizer_step, update, num_targets)
         observer, gradients = get_active_observer(self.observer, update), self._gradients()
         loss = loss_sum / num_targets
-        norm = gradient_norm(gradients) / num_targets
+        norm = gradient_norm(gradients) / divisor
         self.divergence_check.check(update, loss, norm, lrs)
         if observer is not None:
             self.divergence_check.raise_if_diverged()
-            observer.before_step(update, torch._foreach_div(gradients, num_targets), float(lr), float(loss))
+            observer.before_step(update, torch._foreach_div(gradients, divisor), float(lr), float(loss))
         set_lr(self._optimizer, lr)
-        scale = compute_clip_scale(norm, self._max_norm) / num_targets
+        scale = compute_clip_scale(norm, self._max_norm) / divisor
         step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
         clipped = was_clipped(norm, self._max_norm)
         del gradients
@@ -96,6 +107,28 @@ class SingleModelEngine(AccumulatingEngine):
         if observer is not None:
             observer.after_step(update)
         return self.build_outcome(update, loss, norm, clipped)
+
+    def _call_hook(self, hook: Callable[[Update], None], update: Update, num_targets: int) -> int:
+        """Call the hook with mean gradients. Return the number by which the gradients still have to be divided."""
+        parameters = list(self._model.parameters())
+        if self.hook_modifies_gradients:
+            torch._foreach_div_(self._gradients(), num_targets)
+            hook(update)
+            for p in parameters:
+                if p.grad is not None:
+                    p.grad = p.grad.contiguous()  # the hook may have assigned a view
+            if not self._gradients():
+                raise TrainingError(f"update {update.number}: a callback removed every gradient. Zero them instead.")
+            return 1
+        sums = [p.grad for p in parameters]
+        try:
+            for p, gradient in zip(parameters, sums, strict=True):
+                p.grad = None if gradient is None else gradient / num_targets
+            hook(update)
+        finally:
+            for p, gradient in zip(parameters, sums, strict=True):
+                p.grad = gradient
+        return num_targets
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the optimizer's parameter groups."""
