@@ -24,7 +24,12 @@ def generate_text(
     """
     prompt = tokenizer.encode(text)
     tokens = generate_tokens(model, [tokenizer.eos_id, *prompt], sampling, eos_id=tokenizer.eos_id, runtime=runtime)
-    return tokenizer.decode_stream(tokens, prompt=prompt)
+
+    def next_token() -> int | None:
+        with preserve_state(model):  # per token, because the caller may use the model between tokens
+            return next(tokens, None)
+
+    return tokenizer.decode_stream(iter(next_token, None), prompt=prompt)
 
 
 def compute_text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime) -> float:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal
 
-from llama_c4.config.schema import FullBatchConfig, ModelConfig, SpeedrunConfig, TrainerConfig
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, ModelConfig, SpeedrunConfig, TrainerConfig
 from llama_c4.model import speedrun_layout
 
 CHUNK_ROWS = {"cpu": 512, "cuda": 8192}
@@ -61,8 +62,16 @@ def num_parameters(config: ModelConfig) -> int:
     """Count the unique parameters.
 
     For Llama, P = V·C + L·(4C² + 3·C·F + 2C) + C, with the tied embedding counted once. For the NanoGPT speedrun model,
-    all elements of its parameter tensors are counted, including those that it never uses.
+    all elements of its parameter tensors are counted, including those that it never uses. A custom model was counted
+    when its config was composed.
+
+    Raises:
+        ConfigError: The config of a custom model was composed without running the model's code.
     """
+    if isinstance(config, CustomModelConfig):
+        if config.num_parameters is None:
+            raise ConfigError(f"model._target_={config.class_path}: the config does not record the parameter count.")
+        return config.num_parameters
     if isinstance(config, SpeedrunConfig):
         return speedrun_layout.num_parameters(config)
     hidden_size, intermediate_size = config.hidden_size, config.intermediate_size
@@ -72,6 +81,8 @@ def num_parameters(config: ModelConfig) -> int:
 
 def num_non_embedding_parameters(config: ModelConfig) -> int:
     """Count the non-embedding parameters, which some papers report as the model size."""
+    if isinstance(config, CustomModelConfig):
+        return num_parameters(config) - (config.num_embedding_parameters or 0)
     if isinstance(config, SpeedrunConfig):
         return num_parameters(config) - speedrun_layout.num_embedding_parameters(config)
     return num_parameters(config) - config.vocab_size * config.hidden_size
@@ -83,8 +94,10 @@ def flops_per_target(config: ModelConfig) -> int:
     A multiply-add is 2 FLOPs, and each forward matmul has two more in backward. As is usual for MFU, the attention term
     counts all T positions, not only the causal half. `model=20m` needs 154 MFLOPs per token. For the speedrun model,
     the count is 6 FLOPs for each weight that a token is multiplied with, plus the cost of attending to a full sliding
-    window.
+    window. For a custom model it is the rule of thumb 6P, which ignores attention, sparsity and weight sharing.
     """
+    if isinstance(config, CustomModelConfig):
+        return 6 * num_parameters(config)
     if isinstance(config, SpeedrunConfig):
         return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
     attention = 12 * config.num_layers * config.context_length * config.hidden_size
@@ -120,6 +133,8 @@ def estimate_memory_bytes(
     recompute: bool = False,
 ) -> int:
     """Estimate the peak tensor memory of training, to within about ±17% of what torch allocates.
+
+    For a custom model, the estimate omits the activations, so it is not an upper bound.
 
     Memory peaks at the start of a backward pass, when gradients from earlier micro-batches already exist. The peak
     consists of:
@@ -181,10 +196,11 @@ def estimate_evaluation_bytes(
     mode. They also apply to compiled runs, which evaluate an incomplete last batch eagerly.
     """
     param_bytes, activation_bytes = 8 if precision == "float64" else 4, SAVED_BYTES[precision]
-    residual_bytes, intermediate_bytes, num_tokens = (
-        param_bytes * config.hidden_size,
-        activation_bytes * config.intermediate_size,
-        batch_size * context_length,
+    num_tokens = batch_size * context_length
+    residual_bytes, intermediate_bytes = (
+        (0, 0.0)  # the activations of a custom model are unknown
+        if isinstance(config, CustomModelConfig)
+        else (param_bytes * config.hidden_size, activation_bytes * config.intermediate_size)
     )
     if isinstance(config, SpeedrunConfig):
         layer_bytes = (
@@ -209,7 +225,9 @@ def estimate_evaluation_bytes(
 def _activation_bytes_per_token(
     config: ModelConfig, precision: Literal["float32", "bfloat16", "float64"], mode: ExecutionMode, *, recompute: bool
 ) -> float:
-    """Return the bytes of activations saved for backward per token."""
+    """Return the bytes of activations saved for backward per token, or 0 for a custom model, where it is unknown."""
+    if isinstance(config, CustomModelConfig):
+        return 0
     if isinstance(config, SpeedrunConfig):
         num_values = speedrun_layout.estimate_activations_per_token(
             config, is_bfloat16=precision == "bfloat16", recompute=recompute

@@ -24,6 +24,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
+    CustomModelConfig,
     EvaluationConfig,
     FullBatchConfig,
     PackedConfig,
@@ -40,6 +41,7 @@ from llama_c4.data.loading.rank_stream import RankStream
 from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
 from llama_c4.evaluation.probe import ValidationScope
 from llama_c4.model.arena import Arena
+from llama_c4.model.custom import build_custom_model
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.speedrun import build_speedrun
@@ -125,6 +127,8 @@ def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
     """Resolve `runtime.cuda_graph=auto`: use graphs where kernel launches would limit throughput."""
     if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or runtime.ranks.size > 1:
         return runtime
+    if isinstance(config.model, CustomModelConfig):  # a replay would skip the model's Python code and its reseeding
+        return replace(runtime, cuda_graph=False)
     tokens_per_forward = resolve_micro_batch_size(config) * config.model.context_length
     if runtime.batch_workers:
         tokens_per_forward *= num_workers(config.topology) or 1
@@ -218,9 +222,11 @@ def build_run_model(config: RunConfig, runtime: Runtime) -> LanguageModel:
     """Build the model and initialize its weights from the run's seed.
 
     Raises:
-        ConfigError: The attention backend is not available.
+        ConfigError: The attention backend is not available, or a custom model cannot be constructed.
     """
     seed = broadcast_to_workers(config.runtime.seed, 1)[0]
+    if isinstance(config.model, CustomModelConfig):
+        return build_custom_model(config.model, seed=seed, device=runtime.device, dtype=runtime.param_dtype)
     if isinstance(config.model, SpeedrunConfig):
         model: LanguageModel = build_speedrun(config.model, seed=seed, **_resolve_model_options(config, runtime))
     else:

@@ -12,6 +12,7 @@ from typing import Literal
 from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
+    CustomModelConfig,
     CustomOptimConfig,
     DataConfig,
     FullBatchConfig,
@@ -109,7 +110,10 @@ def describe_workload(config: RunConfig) -> str:
     The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
     """
     model, workers = config.model, num_workers(config.topology)
-    shape = f"{model.num_layers} layers of {model.hidden_size} with context {model.context_length}"
+    if isinstance(model, CustomModelConfig):
+        shape = f"{model.class_path} of {num_parameters(model)} parameters with context {model.context_length}"
+    else:
+        shape = f"{model.num_layers} layers of {model.hidden_size} with context {model.context_length}"
     if workers is not None:
         shape = f"{workers} workers of {shape}"
     batch = f"updates of {config.training.batch_tokens} targets"
@@ -125,8 +129,12 @@ def is_batch_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
 
 def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
     """Resolve `runtime.loss` to a cross-entropy implementation. `auto` chooses by device type and logits shape."""
+    if isinstance(config.model, CustomModelConfig):  # the chunked loss needs the hidden states and the output head
+        return "plain"
     if config.runtime.loss != "auto":
         return config.runtime.loss
+    if config.aux_losses:  # they receive the full logits
+        return "plain"
     return choose_loss(
         device_type=device_type,
         micro_batch_size=config.training.micro_batch_size,

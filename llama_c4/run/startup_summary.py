@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from llama_c4.config.formatting import format_count
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import describe_cache
 from llama_c4.model.accounting import num_parameters
@@ -38,6 +38,8 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
         usage = f"a fixed set (the first {fixed_tokens:,} targets) {total_targets / fixed_tokens:.4g} times"
     yield f"{describe_cache(shared.cache)}; training reads {usage}"
 
+    if isinstance(config.lr_schedule, CustomScheduleConfig):
+        return
     batch_tokens = plan.batch_blocks * plan.context_length
     warmup = compute_warmup_tokens(config.lr_schedule, batch_tokens=batch_tokens, total_targets=total_targets)
     if 2 * warmup > total_targets:

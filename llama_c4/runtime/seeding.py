@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -26,6 +28,31 @@ def make_generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
     text = "/".join([str(seed), purpose, *map(str, counters)])
     digest = hashlib.sha256(text.encode()).digest()
     return torch.Generator().manual_seed(int.from_bytes(digest[:8], "big") >> 1)
+
+
+@contextmanager
+def fork_global_generators(seed: int, purpose: str, *counters: int, device: torch.device) -> Iterator[None]:
+    """Seed the global generators of Python, NumPy and torch for the block, as in `make_generator`, then restore them.
+
+    Args:
+        device: Its generator is seeded in addition to the CPU's.
+    """
+    derived_seed = make_generator(seed, purpose, *counters).initial_seed()
+    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002 (for third-party code)
+    gpus = [device] if device.type == "cuda" else []
+    with torch.random.fork_rng(devices=gpus):
+        try:
+            # All three are Mersenne Twisters, which can produce the same numbers from the same seed.
+            random.seed(derived_seed + 1)
+            np.random.seed(divmod(derived_seed, 2**32))  # noqa: NPY002
+            torch.default_generator.manual_seed(derived_seed)
+            for gpu in gpus:
+                with torch.cuda.device(gpu):
+                    torch.cuda.manual_seed(derived_seed)
+            yield
+        finally:
+            random.setstate(python_state)
+            np.random.set_state(numpy_state)  # noqa: NPY002
 
 
 def seed_global_generators(seed: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
@@ -13,18 +14,45 @@ from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 
 @contextmanager
 def preserve_state(model: nn.Module) -> Iterator[None]:
-    """Run the block in eval mode without gradients, then restore each module's mode and the global RNG state."""
-    modes = [(module, module.training) for module in model.modules()]
+    """Run the block in eval mode without gradients, then restore modes, buffers and the global RNG state."""
+    modes = [(module, module.training) for module in (model, *model.modules())]
     state = get_rng_state()
     try:
         model.eval()
         # Not inference_mode: tensors that the model caches in that mode could not be used in training afterwards.
-        with torch.no_grad():
+        with preserve_buffers(model), torch.no_grad():
             yield
     finally:
         for module, training in modes:
             module.training = training
         restore_rng_state(state)
+
+
+@contextmanager
+def preserve_buffers(model: nn.Module) -> Iterator[None]:
+    """Restore the model's persistent buffers and extra state after the block.
+
+    Non-persistent buffers are left alone: they are usually caches, which must stay consistent with other attributes.
+    """
+    buffers = [
+        (module, name, buffer, buffer.clone())
+        for module in model.modules()
+        for name, buffer in module._buffers.items()
+        if buffer is not None and name not in module._non_persistent_buffers_set
+    ]
+    extra_states = [
+        (module, copy.deepcopy(module.get_extra_state()))
+        for module in model.modules()
+        if type(module).get_extra_state is not nn.Module.get_extra_state
+    ]
+    try:
+        yield
+    finally:
+        for module, name, buffer, value in buffers:
+            buffer.data.copy_(value)  # through `data`, so that autograd graphs that saved the buffer stay valid
+            module._buffers[name] = buffer
+        for module, extra_state in extra_states:
+            module.set_extra_state(extra_state)
 
 
 @contextmanager

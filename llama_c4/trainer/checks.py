@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.model.custom import EXTRA_STATE
 from llama_c4.runtime.distributed import Ranks
 from llama_c4.training_plan import Update
 
@@ -43,7 +44,7 @@ def check_tensors(label: str, saved: Mapping[str, Tensor], current: Mapping[str,
         raise CheckpointError(f"{label} in the checkpoint: unexpected or missing tensors {', '.join(mismatched)}")
     for name, tensor in saved.items():
         actual, expected = (tuple(tensor.shape), tensor.dtype), (tuple(current[name].shape), current[name].dtype)
-        if actual != expected:
+        if actual != expected and not name.endswith(EXTRA_STATE):
             raise CheckpointError(
                 f"{label} in the checkpoint: {name} is a tensor with shape and dtype {actual}, expected {expected}"
             )

@@ -11,14 +11,17 @@ are all-reduced once per update, which matches single-process training up to the
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
+from llama_c4.model.custom import CustomModel
 from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
+from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Update
 
@@ -30,13 +33,29 @@ class SyncEngine(SingleModelEngine):
     """`Engine` that trains a single model with gradient accumulation."""
 
     _micro_steps: int | None  # micro-steps completed in this update; None between updates
+    _num_restored: int  # micro-batches of this update that were completed before the run was resumed
+
+    @cached_property
+    def _buffer_broadcast(self) -> BufferBroadcast:
+        return BufferBroadcast(self._model, self._runtime.ranks)
+
+    @property
+    def _num_dispatched(self) -> int:
+        """The number of micro-batches that this update has given to all ranks together."""
+        return self._num_restored + (self._micro_steps or 0) * self._runtime.ranks.size
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Accumulate the gradient of the micro-batch's summed loss. A rank without data gets an empty batch."""
         completed_micro_steps = self._micro_steps = self._micro_steps or 0
+        if completed_micro_steps:
+            self._buffer_broadcast.synchronize()
         if len(batch.tokens):
-            loss_sum = self.compute_loss(batch)
-            loss_sum.backward()
+            with seed_micro_batch(self._model, update, self._num_dispatched + self._runtime.ranks.rank):
+                loss_sum = self.compute_loss(batch)
+                loss_sum.backward()
+            for p in self._model.parameters():
+                if p.grad is not None and p.grad.is_sparse:
+                    p.grad = p.grad.to_dense()
             self._loss_sum += loss_sum.detach()
             self._num_targets += batch.num_targets
         self._micro_steps = completed_micro_steps + 1  # increment last: a stop signal may interrupt compilation above
@@ -44,6 +63,7 @@ class SyncEngine(SingleModelEngine):
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
         """All-reduce the gradients and losses, then take one optimizer step."""
         self._all_reduce()
+        self._buffer_broadcast.synchronize()
         return self._optimizer_step(self._loss_sum, self._num_targets, scalars, update)
 
     @property
@@ -77,29 +97,40 @@ class SyncEngine(SingleModelEngine):
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
             accumulated = {"gradients": gradients, "loss_sum": self._loss_sum, "num_targets": self._num_targets}
+            if isinstance(self._model, CustomModel):
+                accumulated["num_micro_batches"] = self._num_dispatched
         return self._build_state_dict(accumulated)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Copy a saved state into the engine. Names, shapes and dtypes must match the model."""
         accumulated = state["accumulated"]
         check_tensors("model", state["model"], self._model.state_dict())
+        parameters = dict(self._model.named_parameters())
         if accumulated is not None:
-            check_tensors("accumulated gradient", accumulated["gradients"], dict(self._model.named_parameters()))
+            if isinstance(self._model, CustomModel):  # frozen and unused parameters have no gradient
+                parameters = {name: p for name, p in parameters.items() if name in accumulated["gradients"]}
+            check_tensors("accumulated gradient", accumulated["gradients"], parameters)
         self._load_model_and_optimizer(state)
-        if accumulated is not None and self._runtime.ranks.is_rank_zero:
-            for name, p in self._model.named_parameters():
+        if accumulated is None:
+            return
+        self._num_restored = accumulated.get("num_micro_batches", 0)
+        if self._runtime.ranks.is_rank_zero:
+            for name, p in parameters.items():
                 p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
             self._loss_sum.copy_(accumulated["loss_sum"])
             self._num_targets = accumulated["num_targets"]
 
     def _all_reduce(self) -> None:
         """Sum gradients, loss sums and token counts across ranks."""
-        ranks = self._runtime.ranks
+        ranks, parameters = self._runtime.ranks, list(self._model.parameters())
         if ranks.size == 1:
             return
         check_ranks_in_sync(ranks, self._micro_steps or 0)
-        for p in self._model.parameters():
-            if p.grad is None:
+        # A parameter that no rank has used keeps no gradient, so the optimizer skips it as in a single process.
+        num_users = torch.tensor([int(p.grad is not None) for p in parameters])
+        ranks.all_reduce([num_users])
+        for p, is_used in zip(parameters, num_users.tolist(), strict=True):
+            if is_used and p.grad is None:
                 p.grad = torch.zeros_like(p)
         num_targets = torch.tensor(self._num_targets, device=self._runtime.device)
         ranks.all_reduce([*self._gradients(), self._loss_sum, num_targets])
@@ -107,7 +138,7 @@ class SyncEngine(SingleModelEngine):
 
     def clear(self) -> None:
         """Reset the accumulation state for the next update."""
-        self._micro_steps = None
+        self._micro_steps, self._num_restored = None, 0
         self._reset_sums()
 
     def _reset_sums(self) -> None:
@@ -115,7 +146,7 @@ class SyncEngine(SingleModelEngine):
         self._optimizer.zero_grad(set_to_none=True)
         if self._runtime.compile_mode in CUDA_GRAPH_MODES:
             for p in self._model.parameters():
-                p.grad = torch.zeros_like(p)
+                p.grad = torch.zeros_like(p) if p.requires_grad else None
         # Use float64 so that summing thousands of float32 losses does not lose precision.
         self._loss_sum = torch.zeros((), dtype=torch.float64, device=self._runtime.device)
         self._num_targets = 0

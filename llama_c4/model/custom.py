@@ -1,0 +1,141 @@
+"""Adapter that gives any `nn.Module` (token ids [B, T] → logits [B, T, V]) the `LanguageModel` interface."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator, Mapping
+from typing import Any, final
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.config.custom_model import bind_model
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.instantiate import translate_user_errors
+from llama_c4.config.schema import CustomModelConfig
+from llama_c4.model.language_model import LanguageModel
+from llama_c4.runtime.seeding import fork_global_generators
+
+EXTRA_STATE = "_extra_state"
+"""Last part of the `state_dict` key under which torch stores the result of a module's `get_extra_state`."""
+_SERIALIZED = b"llama_c4 extra state\0"
+
+
+@final
+class CustomModel(LanguageModel):
+    """A user's module. Submodules, parameters and `state_dict` entries keep the names that they have in the module.
+
+    The module may return more logits than `vocab_size` (a padded vocabulary). The loss normalizes over all of them, as
+    a plain training loop would, so the trained module is also correct without this adapter.
+
+    Attributes:
+        module: The user's module.
+        seed: The run's seed, from which the training engines derive the random numbers of each micro-batch.
+    """
+
+    def __init__(self, module: nn.Module, config: CustomModelConfig, *, seed: int) -> None:
+        super().__init__()
+        self.module, self._config, self.seed = module, config, seed
+
+    @property
+    def config(self) -> CustomModelConfig:
+        """The model's configuration."""
+        return self._config
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        """Compute logits: [B, T] → [B, T, V].
+
+        Raises:
+            ConfigError: The module's output is not logits of this shape.
+        """
+        output = self.module(tokens)
+        logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", output)
+        if isinstance(logits, tuple | list) and logits:
+            logits = logits[0]
+        if (
+            not isinstance(logits, Tensor)
+            or logits.shape[:-1] != tokens.shape
+            or logits.shape[-1] < self._config.vocab_size
+        ):
+            raise ConfigError(self._describe_wrong_output(tokens, output, logits))
+        return logits
+
+    def _describe_wrong_output(self, tokens: Tensor, output: object, logits: object) -> str:
+        vocab_size = self._config.vocab_size
+        actual = f"a {type(output).__name__} without logits"
+        hint = "Return the logits, a tuple that starts with them, or a dict or object with the entry `logits`."
+        if isinstance(logits, Tensor):
+            actual, hint = f"shape {list(logits.shape)}", "Return the logits of every position, batch dimension first."
+            if logits.shape[:-1] == tokens.shape:
+                hint = f"Give the output layer at least model.vocab_size={vocab_size} outputs."
+            elif logits.shape[:-1] in (tokens.shape[:1], (len(tokens), 1)):
+                hint = (
+                    "It seems to predict only the last position, as nanoGPT does when it gets no targets. Apply the "
+                    "output layer to all positions."
+                )
+        return (
+            f"model._target_={self._config.class_path}: expected logits of shape {[*tokens.shape, vocab_size]} for "
+            f"token ids of shape {list(tokens.shape)}, but forward returned {actual}. {hint}"
+        )
+
+    def named_modules(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Module]]:
+        """Iterate over the user's modules. torch derives the names of parameters and buffers from this method."""
+        yield from self.module.named_modules(*args, **kwargs)
+
+    def get_submodule(self, target: str) -> nn.Module:
+        """Return a submodule of the user's module. torch's `get_parameter` and `get_buffer` use this method."""
+        return self.module.get_submodule(target)
+
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the module's state. Extra state that is not a tensor is serialized to bytes, to fit safetensors."""
+        state = self.module.state_dict(*args, **kwargs)
+        state.update({name: _serialize(value) for name, value in state.items() if not isinstance(value, Tensor)})
+        return state
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Load a result of `state_dict`."""
+        state: Any = self.module.state_dict()  # for its `_metadata`: torch treats a state without it as outdated
+        state.clear()
+        state.update({name: _deserialize(value) for name, value in state_dict.items()})
+        return self.module.load_state_dict(state, *args, **kwargs)
+
+
+def _serialize(value: object) -> Tensor:
+    torch.save(value, buffer := io.BytesIO())
+    return torch.frombuffer(bytearray(_SERIALIZED + buffer.getvalue()), dtype=torch.uint8)
+
+
+def _deserialize(value: Any) -> Any:
+    if isinstance(value, Tensor) and value.dtype == torch.uint8 and value.dim() == 1:
+        content = value.cpu().numpy().tobytes()
+        if content.startswith(_SERIALIZED):
+            device = None if torch.cuda.is_available() else "cpu"
+            return torch.load(io.BytesIO(content.removeprefix(_SERIALIZED)), map_location=device, weights_only=True)
+    return value
+
+
+def unwrap_model(model: nn.Module) -> nn.Module:
+    """Return the user's own module of a custom model, and any other model unchanged."""
+    return model.module if isinstance(model, CustomModel) else model
+
+
+def build_custom_model(
+    config: CustomModelConfig, *, seed: int, device: torch.device, dtype: torch.dtype
+) -> CustomModel:
+    """Construct the user's module in training mode. The global random number generators are left unchanged.
+
+    The module is constructed on the CPU and then moved and cast, so its initial weights depend only on the seed.
+
+    Raises:
+        ConfigError: The target cannot be imported, or its constructor fails.
+    """
+    target = bind_model(config)
+    with translate_user_errors(target.subject, "the constructor"):
+        with fork_global_generators(seed, "custom model", device=device):
+            module: nn.Module = target()
+        module.to(device)
+        # Unlike `to(dtype)`, these methods leave complex buffers, such as rotary tables, complex.
+        (module.double if dtype == torch.float64 else module.float)()
+        for parameter in module.parameters():  # gradients get their parameter's layout, and clipping flattens them
+            parameter.data = parameter.data.contiguous()
+        return CustomModel(module, config, seed=seed).train()
