@@ -549,6 +549,7 @@ class CustomScheduleConfig(CustomClass):
     """A torch scheduler, or a function from the step to a multiplier of the peak. It includes its own warm-up."""
 
     name: Literal["custom"] = recipe()
+    """Learning-rate schedule. Select it with lr_schedule=CHOICE."""
 
 
 BuiltInScheduleConfig = CosineConfig | WsdConfig | LinearConfig | ConstantConfig

@@ -391,8 +391,8 @@ def test_old_saved_config_gets_the_backward_compatible_value(tmp_path: Path) -> 
 def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str, tmp_path: Path) -> None:
     config = compose_config(["experiment=demo", f"lr_schedule={schedule}", "evaluation.samples=0"])
     tree = yaml.safe_load(to_yaml(config))
-    for group, name in (key.split(".") for key in get_legacy_defaults()):
-        tree[group].pop(name, None)
+    for group, _, name in (key.rpartition(".") for key in get_legacy_defaults()):
+        (tree[group] if group else tree).pop(name, None)
     tree = {group: branch for group, branch in tree.items() if branch}
     assert "trainer" not in tree
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(tree))

@@ -38,6 +38,7 @@ RECIPE_CHANGES = {
     "runtime.precision": "float32", "runtime.deterministic": "true",
 }  # fmt: skip
 OTHER_CHANGES = {
+    "run.code_change": "accept",
     "data.cache_dir": "x", "data.prefetch": "false", "data.prepare_processes": "2", "data.train_tokens": "5",
     "data.validation_tokens": "5", "data.max_skipped": "0.5",
     "training.micro_batch_size": "1", "training.rescue.every_minutes": "1",
@@ -176,7 +177,7 @@ def test_the_identity_does_not_depend_on_the_order_of_keys(tmp_path: Path) -> No
 
     path = tmp_path / "config.yaml"
     path.write_text(yaml.safe_dump(backwards(yaml.safe_load(to_yaml(BASE))), sort_keys=False))
-    assert path.read_text().startswith("run:") and recipe_identity(load_config(path)) == recipe_identity(BASE)
+    assert path.read_text().startswith("callbacks:") and recipe_identity(load_config(path)) == recipe_identity(BASE)
 
 
 def test_differences_show_both_values_and_absent_keys() -> None:
@@ -252,5 +253,5 @@ def test_invalid_files_of_other_model_sizes_are_ignored(tmp_path: Path, monkeypa
     (tmp_path / "conf" / "model" / "bytes.yaml").write_bytes(b"\xff\xfe\x00")
     monkeypatch.setattr(conf_files, "conf_dir", lambda: tmp_path / "conf")
     monkeypatch.setattr(conf_files, "group_choices", conf_files.group_choices.__wrapped__)
-    assert len(conf_files.group_choices()["model"]) == len(expected) + 7  # `llama` has no shape either
+    assert len(conf_files.group_choices()["model"]) == len(expected) + 8  # `llama` and `custom` have no shape either
     assert conf_files.get_model_names.__wrapped__() == expected

@@ -28,6 +28,8 @@ COMPANIONS = {
     ("data", "hub"): ["data.dataset=owner/name"],
     ("data", "fineweb10b"): ["model.vocab_size=50304"],
     ("data", "custom"): ["data.class_path=corpora.Letters"],
+    ("model", "custom"): ["model._target_=torch.nn.Embedding", "model.num_embeddings=4", "model.embedding_dim=4"],
+    ("lr_schedule", "custom"): ["lr_schedule._target_=schedules.inverse_sqrt"],
     ("optim", "custom"): ["optim.class_path=torch.optim.Adagrad", "optim.lr=0.01"],
     ("topology", "random_matching"): ["topology.matching_seed=1"],
     ("topology", "matrix"): ["topology.matrix_file=w.json"],
@@ -87,7 +89,7 @@ def test_the_three_kinds_partition_the_settings() -> None:
     expected = [key for key in leaves() if find_leaf(key, variant.get(key.split(".")[0])) is not None]
     # Added settings are not part of the recipe while they have their backward-compatible value.
     later = {key for key in get_legacy_defaults() if leaves()[key][0].kind == "recipe"}
-    assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later)
+    assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later - {"callbacks"})  # it is empty
 
 
 def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -> None:
@@ -102,5 +104,7 @@ def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -
 
 def test_schema_has_no_default_values() -> None:
     classes = [RunConfig, *(cls for info in get_fields(RunConfig).values() for cls in get_variants(info).values())]
-    optional = [name for cls in classes for name, info in get_fields(cls).items() if not info.is_required()]
-    assert optional == ["tensorboard"]  # custom logging files may omit it
+    optional = {name for cls in classes for name, info in get_fields(cls).items() if not info.is_required()}
+    # Users' files and programs may omit these.
+    counted = {"num_parameters", "num_embedding_parameters"}
+    assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

@@ -6,6 +6,7 @@ the source texts and the tokenizer do not affect the tokens, so they are stored 
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Collection, Mapping
 from functools import lru_cache
@@ -50,7 +51,11 @@ def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict
     user_keys |= set(explicit) - {SHARD_TOKENS}
     if "data.tokenizer" in user_keys:  # the cached revision applies only to the cached tokenizer
         user_keys.add("data.tokenizer_revision")
-    return {key: value for key, value in settings.items() if key not in user_keys}
+    if any(key.startswith("data.init_args.") for key in user_keys):
+        user_keys.add("data.init_args")
+    if "data.class_path" in settings:
+        settings = settings | {"data._target_": settings["data.class_path"]}
+    return {key: copy.deepcopy(value) for key, value in settings.items() if key not in user_keys}
 
 
 def _is_local_path(key: str, value: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import Any, cast
 
 from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
@@ -44,6 +45,10 @@ def to_overrides(config: RunConfig) -> list[str]:
     unset_implicitly = list_keys_to_unset({key: settings[key] for key in changed if settings[key] is not None})
     override_keys = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in unset_implicitly]
     overrides = [*choices, *(format_override(_spell(key), settings[key]) for key in override_keys)]
+    if interpolated := [override for override in overrides if re.search(r"\$\\*\{", override)]:
+        # The config may come from someone else's run folder, whose text must never reach a resolver.
+        key = interpolated[0].partition("=")[0]
+        raise ConfigError(f"{key}: cannot be expressed as an override. Use the run's config.yaml.")
     recomposed = compose_config(overrides, follows_cache=False, runs_user_code=False)
     composed = flatten_keys(dataclasses.asdict(cast("Any", recomposed)))
     mismatched = [
