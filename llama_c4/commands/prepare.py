@@ -120,7 +120,8 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
         return overrides
     other_overrides = [arg for arg in overrides if arg.partition("=")[0] not in EXCLUSIVE_KEYS["the budget"]]
     fitted_overrides = [*other_overrides, f"training.total_tokens={usable_sequences * context_length}"]
-    batch_sequences, warmup_steps = config.training.batch_tokens // context_length, config.lr_schedule.warmup_steps
+    batch_sequences = config.training.batch_tokens // context_length
+    warmup_steps = getattr(config.lr_schedule, "warmup_steps", None)  # a custom schedule has its own warm-up
     if warmup_steps is None or warmup_steps * batch_sequences <= usable_sequences // 2:
         return fitted_overrides
     # The warm-up would take over half of the data. Shorten it, and shrink the batch to allow about 100 updates.

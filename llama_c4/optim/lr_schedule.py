@@ -15,7 +15,16 @@ import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 
-from llama_c4.config.schema import ConstantConfig, CosineConfig, LinearConfig, LrScheduleConfig, OptimConfig, WsdConfig
+from llama_c4.config.schema import (
+    BuiltInScheduleConfig,
+    ConstantConfig,
+    CosineConfig,
+    CustomScheduleConfig,
+    LinearConfig,
+    LrScheduleConfig,
+    OptimConfig,
+    WsdConfig,
+)
 from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.training_plan import TrainingPlan, Update
 
@@ -25,8 +34,16 @@ WorkerLrs = Callable[[float, Update], Sequence[float]]
 
 
 def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
-    """Build the function from an update to its learning rate. With per-worker peaks, it uses the largest peak."""
+    """Build the function from an update to its learning rate. With per-worker peaks, it uses the largest peak.
+
+    This runs the user's code if the schedule is custom.
+    """
     peak_lr, batch_tokens = _peak_lr(optim), plan.batch_blocks * plan.context_length
+    if isinstance(schedule, CustomScheduleConfig):
+        from llama_c4.optim.custom_schedule import tabulate_schedule
+
+        lrs = tabulate_schedule(schedule, peak_lr=peak_lr, num_updates=plan.num_updates)
+        return lambda update: lrs[update.index]
     if isinstance(schedule, LinearConfig) and schedule.counts == "updates":
         multiplier_by_update = build_schedule(schedule, batch_tokens=1, total_targets=plan.num_updates)
         return lambda update: peak_lr * multiplier_by_update(update.number)
@@ -45,7 +62,7 @@ def _peak_lr(optim: OptimConfig) -> float:
     return max(broadcast_to_workers(optim.lr, 1))
 
 
-def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Multiplier:
+def build_schedule(config: BuiltInScheduleConfig, *, batch_tokens: int, total_targets: int) -> Multiplier:
     """Build the function from consumed tokens to the multiplier of the peak learning rate.
 
     Args:
@@ -56,7 +73,7 @@ def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets
     return SCHEDULES[type(config)](config, warmup, total_targets)
 
 
-def compute_warmup_tokens(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
+def compute_warmup_tokens(config: BuiltInScheduleConfig, *, batch_tokens: int, total_targets: int) -> Fraction:
     """Return the exact warm-up length in tokens: warmup_steps · batch_tokens, or warmup_fraction · total."""
     if config.warmup_steps is not None:
         return Fraction(config.warmup_steps * batch_tokens)
@@ -143,10 +160,10 @@ def max_tokens_for_extension(config: LrScheduleConfig, *, batch_tokens: int, tot
     A run can be extended to a larger token budget from any checkpoint up to this position.
 
     Returns:
-        The total for `constant`, and the last token before the decay for `wsd`. None for `cosine`, for `linear` and
+        The total for `constant`, and the last token before the decay for `wsd`. None for the other schedules and
         for any warm-up that is a fraction of the total.
     """
-    if config.warmup_fraction is not None or not isinstance(config, ConstantConfig | WsdConfig):
+    if not isinstance(config, ConstantConfig | WsdConfig) or config.warmup_fraction is not None:
         return None
     if isinstance(config, ConstantConfig) or config.decay_fraction == 0:
         return total_targets

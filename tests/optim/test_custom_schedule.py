@@ -1,0 +1,75 @@
+"""Custom schedules give the learning rates of a plain PyTorch loop."""
+
+import math
+
+import pytest
+import torch
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import ConfigError
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.estimate import build_run_plan
+
+
+def inverse_sqrt(step, warmup_steps=4):
+    return min((step + 1) / warmup_steps, math.sqrt(warmup_steps / (step + 1)))
+
+
+class Linear:
+    def __init__(self, total_steps, floor=0.0):
+        self.total_steps, self.floor = total_steps, floor
+
+    def __call__(self, step):
+        return max(self.floor, 1 - step / self.total_steps)
+
+
+def negative(step):
+    return 3 - step
+
+
+def compute_lrs(target, *arguments):
+    budget = ["training.total_updates=10", "training.epoch_updates=5", "optim.lr=0.5"]
+    settings = [f"lr_schedule.{setting}" for setting in (f"_target_={target}", *arguments)]
+    config = compose_config(["experiment=demo", *budget, *settings])
+    plan = build_run_plan(config)
+    get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
+    return [get_lr(plan.update(index)) for index in range(10)]
+
+
+def test_a_function_or_class_gives_a_multiplier():
+    assert compute_lrs(f"{__name__}.inverse_sqrt", "warmup_steps=2") == [0.5 * inverse_sqrt(i, 2) for i in range(10)]
+    assert compute_lrs(f"{__name__}.Linear", "floor=0.25") == [0.5 * max(0.25, 1 - i / 10) for i in range(10)]
+
+
+def test_a_torch_scheduler_receives_the_length_of_the_run():
+    expected = [0.1 + 0.4 * (1 + math.cos(math.pi * i / 10)) / 2 for i in range(10)]
+    assert compute_lrs("torch.optim.lr_scheduler.CosineAnnealingLR", "eta_min=0.1") == pytest.approx(
+        expected, rel=1e-12
+    )
+
+
+@pytest.mark.slow
+def test_a_transformers_schedule_matches_a_plain_loop():
+    transformers = pytest.importorskip("transformers")
+    optimizer = torch.optim.AdamW([torch.zeros(1, requires_grad=True)], lr=0.5)
+    scheduler, expected = transformers.get_cosine_schedule_with_warmup(optimizer, 3, 10), []
+    for _ in range(10):
+        expected.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        scheduler.step()
+    assert compute_lrs("transformers.get_cosine_schedule_with_warmup", "num_warmup_steps=3") == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ([f"{__name__}.negative"], "step 4"),
+        (["torch.optim.lr_scheduler.ReduceLROnPlateau"], "loss"),
+        (["torch.optim.lr_scheduler.OneCycleLR", "max_lr=1"], "lr_schedule.cycle_momentum=false"),
+        (["torch.optim.lr_scheduler.StepLR"], "lr_schedule.step_size"),
+        (["torch.optim.lr_scheduler.ExponentialLR", "gamma=0.9", "warmup_steps=3"], "lr_schedule.warmup_steps=3"),
+    ],
+)
+def test_unusable_schedules_are_rejected(arguments, expected):
+    with pytest.raises(ConfigError, match=expected):
+        compute_lrs(*arguments)
