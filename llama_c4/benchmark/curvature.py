@@ -32,7 +32,7 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model.layers import SwiGLU
+from llama_c4.model.llama import SwiGLU
 from llama_c4.profiling.cli import build_benchmark_parser, print_report
 from llama_c4.profiling.interleave import Result, Turns, median_ratio, run_interleaved_after, time_updates
 from llama_c4.profiling.workload import random_batch, set_up_cpu_run
@@ -85,10 +85,10 @@ def _build_eigenthings_hvp(options: argparse.Namespace, stack: ExitStack) -> Tim
     return partial(operator.matvec, random_direction(objective, 0))
 
 
-def _plain_gate(gate_up: Tensor) -> Tensor:
+def _plain_swiglu(ffn: SwiGLU, x: Tensor) -> Tensor:
     """Compute SwiGLU with SiLU written as x · sigmoid(x)."""
-    gate, up = gate_up.chunk(2, dim=-1)
-    return gate * torch.sigmoid(gate) * up
+    gate = ffn.w_gate(x)
+    return ffn.w_down(gate * torch.sigmoid(gate) * ffn.w_up(x))
 
 
 def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> TimedFunction:
@@ -98,7 +98,7 @@ def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> Time
     batch, model = objective.probe_set.batches[0], cast(nn.Module, objective.model)
     for module in model.modules():
         if isinstance(module, SwiGLU):
-            module.gate = _plain_gate
+            module.forward = partial(_plain_swiglu, module)  # type: ignore[method-assign]
 
     class Logits(nn.Module):
         def __init__(self) -> None:

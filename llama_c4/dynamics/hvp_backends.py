@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from llama_c4.config.schema import HessianForm
 from llama_c4.dynamics.finite_differences import FiniteDifferences
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.twice_differentiable import twice_differentiable
+from llama_c4.dynamics.twice_differentiable import native_recurrent_layers, twice_differentiable
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.torch_modes import full_precision
 
@@ -24,5 +24,6 @@ HVP_BACKENDS: Mapping[HessianForm, type[Hessian]] = {"exact": DoubleBackward, "f
 @contextmanager
 def use_hvp_backend(backend: HessianForm, model: LanguageModel) -> Iterator[None]:
     """Temporarily configure a model for an HVP backend. Both backends disable autocast and TF32."""
-    with twice_differentiable(model) if backend == "exact" else full_precision(next(model.parameters()).device):
+    context = twice_differentiable(model) if backend == "exact" else full_precision(model.device)
+    with native_recurrent_layers(model), context:
         yield

@@ -1,23 +1,25 @@
-"""Temporarily switch a model to implementations that support second derivatives.
+"""Temporarily switch a model to implementations that are suited to second derivatives.
 
-Fused attention, the chunked cross-entropy and the hand-written backward passes of RMSNorm and SwiGLU support only first
-derivatives. The reference implementations compute the same function of the same weights (see docs/numerics.md) with
-operations that support double backward.
+The built-in models switch to closed-form second derivatives of attention, SwiGLU and the cross-entropy, which compute
+the same function of the same weights (see docs/numerics.md) faster than autograd. In any other model,
+scaled_dot_product_attention switches to its math kernel, the only one with a double backward.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from llama_c4.dynamics.flat_params import FlatLayout, dot, norm
-from llama_c4.model.backends import Backend, build_backend
+from llama_c4.model.backends import DOUBLE_BACKWARD_BACKEND
 from llama_c4.model.double_backward.attention import double_backward_attention
-from llama_c4.model.double_backward.swiglu import double_backward_swiglu
-from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.fused_llama import FusedLlama
+from llama_c4.model.language_model import LanguageModel, LinearHeadModel
+from llama_c4.model.ops.attention import is_builtin_attention
 from llama_c4.runtime.seeding import make_generator
 from llama_c4.runtime.torch_modes import full_precision
 
@@ -46,40 +48,44 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
             "curvature needs a single model, but this model holds several packed workers. Load the run with "
             "llama_c4.load(path) for the workers' mean, or with worker=K for one worker."
         )
-    device, dtype = model.output_head.device, model.output_head.dtype
-    # head_size matters only if an attention kernel is explicitly selected.
-    backends = build_backend("reference", device=device, dtype=dtype, head_size=0)
-    backends = backends._replace(
-        attend=double_backward_attention, gate=lambda gate_up: double_backward_swiglu(*gate_up.chunk(2, dim=-1))
-    )
-    originals = [(module, _get_backends(module)) for module in model.modules() if _get_backends(module)]
-    original_loss_backend = model.loss_impl
-    with full_precision(device):
+    with full_precision(model.device), native_recurrent_layers(model), ExitStack() as stack:
+
+        def switch(module: nn.Module, name: str, value: object) -> None:
+            stack.callback(setattr, module, name, getattr(module, name))
+            setattr(module, name, value)
+
         original_loss = _compute_check_loss(model)
-        try:
-            model.loss_impl = "double_backward"
-            for module, module_backends in originals:
-                for name in module_backends:
-                    setattr(module, name, getattr(backends, name))
-            _check_second_derivatives(model, original_loss)
-            yield model
-        finally:
-            model.loss_impl = original_loss_backend
-            for module, module_backends in originals:
-                for name, backend in module_backends.items():
-                    setattr(module, name, backend)
+        stack.enter_context(sdpa_kernel(SDPBackend.MATH))
+        for module in model.modules():
+            if is_builtin_attention(getattr(module, "attend", None)):
+                switch(module, "attend", double_backward_attention)
+            if isinstance(module, LinearHeadModel):
+                switch(module, "loss_impl", "double_backward")
+                if isinstance(module.fast_path, FusedLlama):
+                    switch(module, "fast_path", FusedLlama(DOUBLE_BACKWARD_BACKEND))
+        _check_second_derivatives(model, original_loss)
+        yield model
 
 
-def _get_backends(module: torch.nn.Module) -> dict[str, object]:
-    """Return a module's backend attributes, which are named after the fields of `Backend`."""
-    return {name: getattr(module, name) for name in Backend._fields if hasattr(module, name)}
+@contextmanager
+def native_recurrent_layers(model: nn.Module) -> Iterator[None]:
+    """Disable cuDNN and oneDNN if the model has recurrent layers.
+
+    Their recurrent kernels have no double backward, and cuDNN's have no backward pass in evaluation mode.
+    """
+    with ExitStack() as stack:
+        if any(isinstance(module, nn.RNNBase) for module in model.modules()):
+            for library in (torch.backends.cudnn, torch.backends.mkldnn):
+                stack.callback(setattr, library, "enabled", library.enabled)
+                library.enabled = False  # type: ignore[attr-defined]
+        yield
 
 
 def _sample_check_batch(model: LanguageModel) -> tuple[Tensor, Tensor]:
     length = min(CHECK_SEQUENCE_LENGTH, model.config.context_length)
     rng = make_generator(0, "check of second derivatives")
     token_ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=rng)
-    token_ids = token_ids.to(model.output_head.device)
+    token_ids = token_ids.to(model.device)
     return token_ids[:, :-1], token_ids[:, 1:]
 
 
@@ -89,8 +95,9 @@ def _compute_check_loss(model: LanguageModel) -> float:
 
 
 def _check_second_derivatives(model: LanguageModel, original_loss: float) -> None:
-    parameters, layout = list(model.parameters()), FlatLayout.from_model(model)
-    tolerance = TOLERANCE[parameters[0].dtype]
+    trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    parameters, layout = list(trainable.values()), FlatLayout.from_shapes({n: p.shape for n, p in trainable.items()})
+    tolerance = TOLERANCE[model.dtype]
     with torch.enable_grad():
         loss = model.loss_sum(*_sample_check_batch(model))
         if not abs(loss.item() - original_loss) <= tolerance * abs(original_loss):
@@ -98,13 +105,14 @@ def _check_second_derivatives(model: LanguageModel, original_loss: float) -> Non
                 f"the twice-differentiable implementation gives the loss {loss.item()}, "
                 f"but the original gives {original_loss}"
             )
-        gradients = torch.autograd.grad(loss, parameters, create_graph=True)
+        gradients = torch.autograd.grad(loss, parameters, create_graph=True, materialize_grads=True)
         rng = make_generator(0, "directions that check second derivatives")
         u, v = (torch.randn(layout.size, generator=rng).to(parameters[0]) for _ in range(2))
-        hvps = [
-            layout.flatten(torch.autograd.grad(gradients, parameters, layout.views(w), retain_graph=True))
-            for w in (u, v)
-        ]
+        hvps = []
+        for direction in (u, v):
+            slope = torch.stack([(g * w).sum() for g, w in zip(gradients, layout.views(direction), strict=True)]).sum()
+            hvp = torch.autograd.grad(slope, parameters, retain_graph=True, materialize_grads=True)
+            hvps.append(layout.flatten(hvp))
     difference = abs(dot(v, hvps[0]) - dot(u, hvps[1]))
     if not difference <= tolerance * norm(u) * norm(hvps[1]):
         raise RuntimeError(

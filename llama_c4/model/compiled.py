@@ -2,38 +2,94 @@
 
 from __future__ import annotations
 
+from functools import cache
+from types import FunctionType
+from typing import Any
+from weakref import WeakKeyDictionary
+
 import torch
 from torch import Tensor, nn
 
+from llama_c4.log import get_logger
 from llama_c4.model.accounting import SOFTMAX_ROWS
+from llama_c4.model.hooks import has_hooks, is_original_method
 from llama_c4.model.language_model import LinearHeadModel
 from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORE_INDEX, ChunkKernels
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
+
+logger = get_logger(__name__)
+
+_compiled_methods = WeakKeyDictionary[type, list[FunctionType]]()
+"""The methods that each module class had when it was compiled. Like Dynamo's cache, this is shared by all models."""
 
 
 def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) -> LossFunction:
     """Return the model's summed loss function, compiled for one input shape.
 
-    The chunked loss is a Python loop over chunks of tokens, and some models loop over pieces of long sequences.
-    torch.compile would unroll these loops, so in either case the model is compiled only up to the final hidden states.
-    On GPU, the softmax of a full chunk is then compiled separately into a single kernel. On CPU, the softmax stays
-    eager and processes only as many rows at a time as fit in cache.
+    torch.compile does not notice hooks that are added or removed after compilation, so a call runs eagerly if the model
+    has hooks at that moment. Replaced modules and patched methods cause a recompilation.
 
     Args:
         model: Must have a method `loss_sum(tokens, targets)`.
         shape: Shape of the `tokens` tensor to compile for; other shapes run eagerly.
         mode: torch.compile mode; None disables compilation.
     """
-    full_loss: LossFunction = model.loss_sum  # type: ignore[assignment]
+    any_model: Any = model
+
+    def eager_loss(tokens: Tensor, targets: Tensor) -> Tensor:
+        return any_model.loss_sum(tokens, targets)
+
     if mode is None:
-        return full_loss
-    if not isinstance(model, LinearHeadModel):
-        return compile_for_shape(full_loss, shape=shape, mode=mode)
+        return eager_loss
+    whole_loss = cache(lambda: compile_for_shape(eager_loss, shape=shape, mode=mode, fullgraph=False))
+    fused_head_loss = cache(lambda fast: _compile_fused_head_loss(any_model, shape=shape, mode=mode, fast=fast))
+    log_once = cache(logger.info)
+
+    def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
+        if has_hooks(model):
+            log_once("runtime.compile: forward passes run in eager mode while the model has hooks")
+            return eager_loss(tokens, targets)
+        _discard_graphs_of_patched_classes(model)
+        if (
+            isinstance(model, LinearHeadModel)
+            and model.can_fuse_head()
+            and is_original_method(model, "loss_sum", LinearHeadModel)
+        ):
+            return fused_head_loss(model.can_use_fast_path())(tokens, targets)
+        return whole_loss()(tokens, targets)
+
+    return loss_sum
+
+
+def _discard_graphs_of_patched_classes(model: nn.Module) -> None:
+    """Clear Dynamo's cache if a method of a module class has changed. Dynamo notices only changes to instances."""
+    classes = {base for cls in set(map(type, model.modules())) for base in cls.__mro__} - {nn.Module, object}
+    methods = {cls: [value for value in vars(cls).values() if isinstance(value, FunctionType)] for cls in classes}
+    if any(_compiled_methods.setdefault(cls, current) != current for cls, current in methods.items()):
+        torch.compiler.reset()
+        _compiled_methods.update(methods)
+
+
+def _compile_fused_head_loss(model: LinearHeadModel, *, shape: tuple[int, ...], mode: str, fast: bool) -> LossFunction:
+    """Compile `LinearHeadModel.loss_sum`. Off the fast path, the model may contain user code that breaks the graph.
+
+    The chunked loss is a Python loop over chunks of tokens, and some models loop over pieces of long sequences.
+    torch.compile would unroll these loops, so in either case the model is compiled only up to the final hidden states.
+    On GPU, the softmax of a full chunk is then compiled separately into a single kernel. On CPU, the softmax stays
+    eager and processes only as many rows at a time as fit in cache.
+    """
+
+    def hidden(tokens: Tensor) -> Tensor:
+        return model.select_hidden(fast=fast)(tokens)
+
+    def full_loss(tokens: Tensor, targets: Tensor) -> Tensor:
+        return model.loss_from_hidden(model.hidden_by_subsequence(tokens, hidden), targets)
+
     subsequence_shape = (*shape[:-1], model.subsequence_length(shape[-1]))
     if model.loss_impl != "chunked" and subsequence_shape == shape:
-        return compile_for_shape(full_loss, shape=shape, mode=mode)
-    compiled_hidden = compile_for_shape(model.hidden, shape=subsequence_shape, mode=mode)
-    device_type = model.output_head.device.type
+        return compile_for_shape(full_loss, shape=shape, mode=mode, fullgraph=fast)
+    compiled_hidden = compile_for_shape(hidden, shape=subsequence_shape, mode=mode, fullgraph=fast)
+    device_type = model.device.type
     kernels = (
         EAGER_KERNELS
         if device_type == "cpu"

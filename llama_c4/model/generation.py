@@ -1,4 +1,7 @@
-"""Autoregressive text generation. Llama uses a KV cache; other models recompute the whole sequence for each token.
+"""Autoregressive text generation.
+
+A Llama on its fast path uses a KV cache. Other models, including a Llama with hooks or replaced modules, recompute the
+whole sequence for each token.
 
 Notation: T context length, V vocabulary size.
 """
@@ -6,13 +9,14 @@ Notation: T context length, V vocabulary size.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from llama_c4.config.errors import DivergedError
-from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.layers import KVCache, LayerWeights, fuse_layer_weights
+from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block, get_blocks
+from llama_c4.model.language_model import LanguageModel, LinearHeadModel
 from llama_c4.model.llama import Llama
 from llama_c4.model.ops.attention_masks import build_layer_masks
 from llama_c4.model.sampling import Sampling
@@ -21,13 +25,13 @@ from llama_c4.runtime.seeding import make_generator
 
 
 class CachedDecoder:
-    """Incremental decoder for a Llama, with a KV cache. The weights must not change while it is in use."""
+    """Incremental decoder with a KV cache, for a Llama on its fast path. The weights must not change meanwhile."""
 
     def __init__(self, model: Llama) -> None:
         self._model = model
         self._caches = [KVCache(model.config.context_length) for _ in model.layers]
         self._tokens: Tensor | None = None
-        self._weights: list[LayerWeights] = []
+        self._backend = cast("FusedLlama", model.fast_path).get_backend(model.device)
 
     @property
     def num_tokens(self) -> int:
@@ -50,10 +54,9 @@ class CachedDecoder:
         rope = model.rotary(start + tokens.shape[-1])[start:]
         self._tokens = tokens if self._tokens is None else torch.cat((self._tokens, tokens), dim=-1)
         masks = build_layer_masks(self._tokens, model.config, first_query=start)
-        self._weights = self._weights or fuse_layer_weights(model.layers)
         x = model.embedding(tokens)
-        for i, (layer, weights, cache) in enumerate(zip(model.layers, self._weights, self._caches, strict=True)):
-            x = layer(x, rope, masks[i % len(masks)], weights, cache)
+        for i, (block, cache) in enumerate(zip(get_blocks(model), self._caches, strict=True)):
+            x = apply_block(block, BlockWeights.read(block), self._backend, x, rope, masks[i % len(masks)], cache)
         return model.logits(model.norm(x[..., -1:, :])).squeeze(-2)
 
 
@@ -71,11 +74,18 @@ class UncachedDecoder:
     def feed(self, tokens: Tensor) -> Tensor:
         """Append tokens [k] and return the next-token logits [V]."""
         self._tokens = torch.cat((self._tokens, tokens))
-        return self._model(self._tokens.unsqueeze(0))[0, -1]
+        model, batch = self._model, self._tokens.unsqueeze(0)
+        if isinstance(model, LinearHeadModel) and model.can_fuse_head():
+            return model.logits(model.hidden(batch)[0, -1])
+        return model(batch)[0, -1, : model.config.vocab_size]  # a custom model may pad its vocabulary
+
+
+def _can_cache(model: LanguageModel) -> bool:
+    return isinstance(model, Llama) and model.can_use_fast_path()
 
 
 def _build_decoder(model: LanguageModel) -> CachedDecoder | UncachedDecoder:
-    return CachedDecoder(model) if isinstance(model, Llama) else UncachedDecoder(model)
+    return CachedDecoder(cast("Llama", model)) if _can_cache(model) else UncachedDecoder(model)
 
 
 def generate_tokens(
@@ -98,6 +108,8 @@ def generate_tokens(
     for _ in range(sampling.tokens):
         if decoder.num_tokens + len(pending) > context_length:
             pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model)
+        elif isinstance(decoder, CachedDecoder) and not _can_cache(model):  # the caller changed the model meanwhile
+            pending, decoder = sequence[-(decoder.num_tokens + len(pending)) :], UncachedDecoder(model)
         with torch.no_grad(), runtime.autocast():  # must not enclose `yield`, or it would affect the caller
             logits = decoder.feed(torch.tensor(pending, device=runtime.device))
         token = sample_token(logits, sampling, rng)

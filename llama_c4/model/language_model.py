@@ -1,24 +1,26 @@
-"""Base class of all architectures: the interface used by training, evaluation and analysis.
+"""Base classes of all architectures: the interface used by training, evaluation and analysis.
 
-A model maps tokens [..., T] to final hidden states [..., T, C]. Multiplying by the output head [V, C] gives the logits,
-which are optionally soft-capped. Losses are sums over all targets (next-token labels) except -100. For simulated
+A model maps tokens to logits. Losses are sums over all targets (next-token labels) except -100. For simulated
 decentralized training, a model can hold N independent copies ("workers") along a leading axis of every parameter.
 
-Notation: N workers, T sequence length, C hidden size, V vocabulary size.
+Notation: N workers, B micro-batch size, T sequence length, C hidden size, V vocabulary size.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, Self, TypeVar
+from functools import partial
+from typing import Any, Protocol, Self, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.func import functional_call
 from torch.utils.checkpoint import checkpoint
 
 from llama_c4.config.schema import ModelConfig
 from llama_c4.model.double_backward.linear import build_checkpoint_contexts
+from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_method, is_transformed
 from llama_c4.model.ops.cross_entropy import (
     EAGER_KERNELS,
     IGNORE_INDEX,
@@ -106,17 +108,31 @@ class LanguageModel(nn.Module, ABC):
         return super()._apply(fn, recurse)
 
 
+class FastPath(Protocol):
+    """A faster implementation of a model's `hidden` that does not call the model's modules."""
+
+    def supports(self, model: Any) -> bool:
+        """Check whether the fast path is currently equivalent to the model's modules."""
+
+    def hidden(self, model: Any, tokens: Tensor) -> Tensor:
+        """Compute `model.hidden(tokens)`."""
+
+
 class LinearHeadModel(LanguageModel):
     """A model whose logits are a linear function of final hidden states, optionally soft-capped.
 
-    The output head can then be fused with the loss. Tokens may have any leading dimensions.
+    `forward` always calls the model's modules. Losses take two shortcuts, each only in calls where it is equivalent:
+    they fuse the output head with the cross-entropy (`can_fuse_head`), and they compute the hidden states on the fast
+    path (`can_use_fast_path`). Tokens may have any leading dimensions.
 
     Attributes:
         loss_impl: Cross-entropy implementation used by `loss_sum`.
         softcap: Optional soft cap on the logits.
+        fast_path: Optional faster implementation of `hidden`.
     """
 
     loss_impl: AnyLossImpl
+    fast_path: FastPath | None = None
     softcap: Softcap | None = None
 
     @property
@@ -128,12 +144,31 @@ class LinearHeadModel(LanguageModel):
     def hidden(self, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
 
+    def can_fuse_head(self) -> bool:
+        """Check whether a loss may bypass `forward`, so that it never materializes all logits."""
+        return (
+            not torch.compiler.is_compiling()  # compiled code would not repeat the other checks
+            and not has_hooks(self, recurse=False)
+            and not is_transformed()
+            and calls_original_forward(self, LinearHeadModel)
+            and is_original_method(self, "logits", LinearHeadModel)
+            and self.dtype.itemsize >= 4
+        )
+
+    def can_use_fast_path(self) -> bool:
+        """Check whether losses and generation currently use the fast path instead of the model's modules."""
+        return self.fast_path is not None and self.can_fuse_head() and self.fast_path.supports(self)
+
+    def select_hidden(self, *, fast: bool) -> Callable[[Tensor], Tensor]:
+        """Return `hidden`, or its equivalent on the fast path."""
+        return partial(self.fast_path.hidden, self) if fast and self.fast_path is not None else self.hidden
+
     def subsequence_length(self, length: int) -> int:
         """Return the length of the subsequences that `hidden_by_subsequence` splits a sequence of this length into."""
         return length
 
     def hidden_by_subsequence(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
-        """Compute the final hidden states with `hidden`, which is `self.hidden` or a compiled version of it.
+        """Compute the final hidden states with `hidden`, which is `self.hidden` or an equivalent function.
 
         A model with a bounded receptive field may split long sequences into overlapping subsequences to save memory.
         """
@@ -143,10 +178,18 @@ class LinearHeadModel(LanguageModel):
         """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled."""
         if not (self.recompute and torch.is_grad_enabled()):
             return function(*args)
+        is_module = isinstance(function, nn.Module)  # a module may have been replaced by one with dropout
         # context_fn is needed only for double backward, which torch.compile does not support. Omit it when compiling,
         # because it would be interpreted as a selective checkpointing policy.
-        kwargs: dict[str, Any] = {} if torch.compiler.is_compiling() else {"context_fn": build_checkpoint_contexts}
-        result: Result = checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False, **kwargs)
+        kwargs: dict[str, Any] = {}
+        if not torch.compiler.is_compiling():
+            if is_transformed():  # torch.func does not support checkpointing
+                return function(*args)
+            kwargs["context_fn"] = build_checkpoint_contexts
+            if isinstance(function, nn.Module):
+                # Bind the weights: a caller's `functional_call` will have swapped them back by the time of backward.
+                function, args = partial(functional_call, function, dict(function.named_parameters())), (args,)
+        result: Result = checkpoint(function, *args, use_reentrant=False, preserve_rng_state=is_module, **kwargs)
         return result
 
     def logits(self, hidden: Tensor) -> Tensor:
@@ -163,16 +206,10 @@ class LinearHeadModel(LanguageModel):
         return self.logits(self.hidden(tokens))
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        """Sum the cross-entropy over all targets except -100, in float32 (float64 for float64 models).
-
-        Args:
-            tokens: Input ids, [..., T] or [N, ..., T].
-            targets: Next-token labels of the same shape.
-
-        Returns:
-            A scalar, or one sum per worker, [N]. If all targets are ignored, the loss and its gradients are 0.
-        """
-        return self.loss_from_hidden(self.hidden_by_subsequence(tokens, self.hidden), targets)
+        if not self.can_fuse_head():
+            return super().loss_sum(tokens, targets)
+        hidden = self.hidden_by_subsequence(tokens, self.select_hidden(fast=self.can_use_fast_path()))
+        return self.loss_from_hidden(hidden, targets)
 
     def loss_from_hidden(self, hidden: Tensor, targets: Tensor, *, kernels: ChunkKernels = EAGER_KERNELS) -> Tensor:
         """Compute `loss_sum` from the final hidden states, [..., T, C]."""
@@ -180,17 +217,9 @@ class LinearHeadModel(LanguageModel):
             hidden, self.output_head, targets, impl=self.loss_impl, kernels=kernels, cap=self.softcap
         )
 
+    @torch.no_grad()
     def token_losses(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        """Compute the per-token cross-entropy without gradients. The model must not have a worker axis.
-
-        Args:
-            tokens: Input ids, [..., T].
-            targets: Next-token labels, [..., T].
-
-        Returns:
-            Losses [..., T], with NaN where the target is -100. The other entries add up to `loss_sum`.
-        """
-        with torch.no_grad():
-            return compute_token_losses(
-                self.hidden_by_subsequence(tokens, self.hidden), self.output_head, targets, cap=self.softcap
-            )
+        if not self.can_fuse_head():
+            return super().token_losses(tokens, targets)
+        hidden = self.hidden_by_subsequence(tokens, self.select_hidden(fast=self.can_use_fast_path()))
+        return compute_token_losses(hidden, self.output_head, targets, cap=self.softcap)

@@ -1,54 +1,145 @@
-"""Llama: token embedding, pre-norm transformer layers with RoPE and SwiGLU, a final RMSNorm and a tied output head.
+"""Llama: token embedding, pre-norm blocks with RoPE attention and SwiGLU, a final RMSNorm and a tied output head.
 
-The model accepts any leading batch dimensions. With `num_workers=N` it holds N independent models of the same shape,
-the "workers" of simulated decentralized training. Every parameter then gains a leading axis N, tokens are
-[N, B, T], and index i along that axis belongs to worker i.
+These are ordinary PyTorch modules, so hooks, `torch.func`, casts and replaced submodules work as usual. Tokens may have
+any leading batch dimensions.
 
-The state dict has the same keys with and without workers:
+`build_model` also attaches a fast path, `fused_llama`, which computes the same function for losses and generation as
+long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, subclass
+these modules or copy this file. An edit made here must be repeated in `fused_llama`; the tests compare the two.
 
-    embedding.weight
-    layers.{i}.attention_norm.weight
-    layers.{i}.attention.{wq,wk,wv,wo}.weight
-    layers.{i}.ffn_norm.weight
-    layers.{i}.ffn.{w_gate,w_up,w_down}.weight
-    norm.weight
-
-Notation: N workers, B micro-batch size, T sequence length, C hidden size, V vocabulary size.
+Notation: T sequence length, C hidden size, F intermediate size, H heads, K head size, V vocabulary size.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.backends import build_backend
 from llama_c4.model.language_model import LinearHeadModel
-from llama_c4.model.layers import RMSNorm, TransformerLayer, fuse_layer_weights
-from llama_c4.model.ops.attention_masks import build_layer_masks, is_plain_causal
+from llama_c4.model.ops.attention import CausalAttention, build_attention, fused_attention
+from llama_c4.model.ops.attention_masks import Mask, build_layer_masks, is_plain_causal
 from llama_c4.model.ops.cross_entropy import LossImpl
-from llama_c4.model.ops.linear import ParameterFactory
-from llama_c4.model.rope import RotaryTable
 from llama_c4.runtime.seeding import make_generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
 """Projections that write to the residual stream. Their initial std is divided by sqrt(2 · num_layers)."""
 
 
+class RMSNorm(nn.Module):
+    """RMSNorm, x / sqrt(mean(x²) + eps) · weight. Statistics are computed in at least float32."""
+
+    def __init__(self, size: int, eps: float) -> None:
+        super().__init__()
+        self.eps = eps
+        self.weight = nn.Parameter(torch.ones(size))
+
+    def forward(self, x: Tensor) -> Tensor:
+        upcast = x.to(torch.promote_types(x.dtype, torch.float32))
+        normalized = upcast * torch.rsqrt(upcast.square().mean(dim=-1, keepdim=True) + self.eps)
+        return (normalized * self.weight).to(torch.promote_types(x.dtype, self.weight.dtype))
+
+
+class RotaryTable(nn.Module):
+    """Cosines and sines of the rotary position embedding (RoPE), shared by all layers.
+
+    At position m, feature pair i is rotated by m · theta^(-2i/K). The table is float32, or float64 in a float64 model.
+    It is recomputed when the model is moved or cast, so that it never loses precision, and is not in the state dict.
+    """
+
+    table: Tensor
+
+    def __init__(self, length: int, head_size: int, theta: float) -> None:
+        super().__init__()
+        self.length, self.head_size, self.theta = length, head_size, theta
+        self.register_buffer("table", self._compute(torch.empty(0)), persistent=False)
+
+    def forward(self, length: int) -> Tensor:
+        """Return (cos, sin) for the first `length` positions, [length, K/2, 2]."""
+        if length > self.length:
+            raise ValueError(f"{length} tokens exceed the model's context length of {self.length}")
+        return self.table[:length]
+
+    def _compute(self, like: Tensor) -> Tensor:
+        dtype = torch.promote_types(like.dtype, torch.float32)
+        exponents = torch.arange(0, self.head_size, 2, dtype=dtype, device="cpu") / self.head_size
+        angles = torch.outer(torch.arange(self.length, dtype=dtype, device="cpu"), 1.0 / self.theta**exponents)
+        return torch.stack((angles.cos(), angles.sin()), dim=-1).to(like.device)
+
+    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> RotaryTable:
+        # Module.to, .half, .cuda, .to_empty etc. all call _apply. An empty tensor reveals the new device and dtype.
+        self.table = self._compute(fn(self.table.new_empty(0)))
+        return self
+
+
+def apply_rope(x: Tensor, rope: Tensor) -> Tensor:
+    """Rotate queries or keys [..., H, T, K] by the angles in `rope` [T, K/2, 2], pairing features i and i + K/2."""
+    (a, b), (cos, sin) = x.chunk(2, dim=-1), rope.unbind(-1)
+    return torch.cat((a * cos - b * sin, b * cos + a * sin), dim=-1).to(x.dtype)
+
+
+class Attention(nn.Module):
+    """Causal multi-head self-attention with RoPE. `attend` computes softmax(q kᵀ / sqrt(K) + mask) v."""
+
+    def __init__(self, config: LlamaConfig, attend: CausalAttention = fused_attention) -> None:
+        super().__init__()
+        self.head_size, self.attend = config.hidden_size // config.num_heads, attend
+        self.wq = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
+        self.wk = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
+        self.wv = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
+        self.wo = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
+
+    def forward(self, x: Tensor, rope: Tensor, mask: Mask = None) -> Tensor:
+        q, k, v = (w(x).unflatten(-1, (-1, self.head_size)).transpose(-3, -2) for w in (self.wq, self.wk, self.wv))
+        heads = self.attend(apply_rope(q, rope), apply_rope(k, rope), v, mask).to(v.dtype)  # [..., H, T, K]
+        return self.wo(heads.transpose(-3, -2).flatten(-2))
+
+
+class SwiGLU(nn.Module):
+    """SwiGLU feed-forward network, C → F → C."""
+
+    def __init__(self, config: LlamaConfig) -> None:
+        super().__init__()
+        self.w_gate = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
+        self.w_up = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
+        self.w_down = nn.Linear(config.intermediate_size, config.hidden_size, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.w_down(F.silu(self.w_gate(x)) * self.w_up(x))
+
+
+class Block(nn.Module):
+    """Pre-norm transformer block, [..., T, C] → [..., T, C]."""
+
+    def __init__(self, config: LlamaConfig, attend: CausalAttention = fused_attention) -> None:
+        super().__init__()
+        self.attention_norm = RMSNorm(config.hidden_size, config.norm_eps)
+        self.attention = Attention(config, attend)
+        self.ffn_norm = RMSNorm(config.hidden_size, config.norm_eps)
+        self.ffn = SwiGLU(config)
+
+    def forward(self, x: Tensor, rope: Tensor, mask: Mask = None) -> Tensor:
+        x = x + self.attention(self.attention_norm(x), rope, mask)
+        return x + self.ffn(self.ffn_norm(x))
+
+
 class Llama(LinearHeadModel):
-    """Llama language model. The constructor leaves parameters uninitialized; use `build_model` to initialize them.
+    """Llama language model: tokens [..., T] → logits [..., T, V] = hidden(tokens) · output_headᵀ.
 
     Args:
+        config: The architecture; see `build_llama_config`.
+        seed: Seed of the initial weights. None draws them from torch's global generator.
         attention: Attention implementation: auto, flex, flash, cudnn, efficient, math or reference.
         loss: Cross-entropy implementation used by `loss_sum`: plain or chunked.
+        device: Defaults to torch's default device.
         dtype: Parameter dtype, float32 or float64.
         products: The dtype of matmuls under autocast. Defaults to `dtype`. If `attention` names a specific kernel,
             that kernel is tested with this dtype, and is used only for inputs of this dtype.
-        num_workers: Number of model replicas, or None for a model without a worker axis.
 
     Raises:
         ConfigError: The selected attention kernel cannot run on this device.
@@ -59,38 +150,28 @@ class Llama(LinearHeadModel):
         self,
         config: LlamaConfig,
         *,
-        attention: str,
-        loss: LossImpl,
-        device: torch.device | str = "cpu",
+        seed: int | None = None,
+        attention: str = "auto",
+        loss: LossImpl = "chunked",
+        device: torch.device | str | None = None,
         dtype: torch.dtype = torch.float32,
         products: torch.dtype | None = None,
-        num_workers: int | None = None,
     ) -> None:
         super().__init__()
-        device = torch.device(device)
         _check_config(config, dtype)
-        self._config = config
-        self.loss_impl = loss
-        self.num_workers = num_workers
-        worker_axis = () if num_workers is None else (num_workers,)
-
-        def new_parameter(*shape: int) -> nn.Parameter:
-            return nn.Parameter(torch.empty(*worker_axis, *shape, device=device, dtype=dtype))
-
-        head_size = config.hidden_size // config.num_heads
-        needs_mask = not is_plain_causal(config)
-        backend = build_backend(
-            attention, device=device, dtype=products or dtype, head_size=head_size, masked=needs_mask
+        self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
+        device, head_size = torch.device(device or torch.get_default_device()), config.hidden_size // config.num_heads
+        attend = build_attention(
+            attention, device=device, dtype=products or dtype, head_size=head_size, masked=not is_plain_causal(config)
         )
-        self.uses_flex_attention = attention == "flex"
-        self.embedding = Embedding(config.vocab_size, config.hidden_size, new_parameter)
-        self.layers = nn.ModuleList(
-            TransformerLayer(config, new_parameter, backend=backend) for _ in range(config.num_layers)
-        )
-        self.norm = RMSNorm(config.hidden_size, new_parameter, eps=config.norm_eps, normalize=backend.normalize_final)
-        self.rotary = RotaryTable(
-            length=config.context_length, head_size=head_size, theta=config.rope_theta, device=device, dtype=dtype
-        )
+        with torch.device("meta"):  # skips torch's default initialization
+            self.embedding = nn.Embedding(config.vocab_size, config.hidden_size)
+            self.layers = nn.ModuleList(Block(config, attend) for _ in range(config.num_layers))
+            self.norm = RMSNorm(config.hidden_size, config.norm_eps)
+            self.rotary = RotaryTable(config.context_length, head_size, config.rope_theta)
+        self.to(dtype).to_empty(device=device)
+        if device.type != "meta":
+            init_weights(self, seed)
 
     @property
     def config(self) -> LlamaConfig:
@@ -102,97 +183,77 @@ class Llama(LinearHeadModel):
 
     def hidden(self, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
-        use_block_mask = self.uses_flex_attention and torch.compiler.is_compiling()
-        rope = self.rotary(tokens.shape[-1])
-        masks = build_layer_masks(tokens, self.config, use_block_mask=use_block_mask)
-        x = self.embedding(tokens)  # [..., T, C]
-        # On GPU, fuse the weights of all layers at once to save kernel launches. On CPU, each layer fuses its weights.
-        fused_weights = fuse_layer_weights(self.layers) if x.is_cuda else [None] * len(self.layers)
-        for i, (layer, weights) in enumerate(zip(self.layers, fused_weights, strict=True)):
-            x = self.maybe_checkpoint(layer, x, rope, masks[i % len(masks)], weights)
+        rope, masks = self.rotary(tokens.shape[-1]), self.build_masks(tokens)
+        x = self.embedding(tokens)
+        for i, layer in enumerate(self.layers):
+            x = self.maybe_checkpoint(layer, x, rope, masks[i % len(masks)])
         return self.norm(x)
 
+    def build_masks(self, tokens: Tensor) -> tuple[Mask, ...]:
+        """Build the masks for document masking and sliding windows. Layer i uses `masks[i % len(masks)]`."""
+        use_block_mask = self.uses_flex_attention and torch.compiler.is_compiling()
+        return build_layer_masks(tokens, self.config, use_block_mask=use_block_mask)
 
-class Embedding(nn.Module):
-    """Token embedding with a weight [V, C] or [N, V, C], which is tied to the output head."""
 
-    def __init__(self, vocab_size: int, hidden_size: int, new_parameter: ParameterFactory) -> None:
-        super().__init__()
-        self.weight = new_parameter(vocab_size, hidden_size)
+@torch.no_grad()
+def init_weights(model: Llama, seed: int | None) -> None:
+    """Initialize all parameters in place, from a seed or else from torch's global generator.
 
-    def forward(self, tokens: Tensor) -> Tensor:
-        """Look up tokens: [..., T] → [..., T, C]. With workers, tokens[i] is looked up in worker i's table."""
-        if self.weight.dim() == 2:
-            return F.embedding(tokens, self.weight)
-        # In the workers' flat buffer (`model.arena`), the tables are not adjacent, so F.embedding cannot use them.
-        worker = torch.arange(len(self.weight), device=tokens.device)
-        return self.weight[worker.view(-1, *(1,) * (tokens.dim() - 1)), tokens]
+    Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
+    residual projections. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do
+    not depend on device or dtype.
+    """
+    config, rng = model.config, None if seed is None else make_generator(seed, "initial weights")
+    for name, parameter in model.named_parameters():
+        if parameter.dim() == 1:
+            parameter.fill_(1.0)
+            continue
+        depth_scale = math.sqrt(2 * config.num_layers) if name.endswith(RESIDUAL_PROJECTIONS) else 1.0
+        values = torch.empty(parameter.shape, dtype=torch.float32, device="cpu")
+        parameter.copy_(values.normal_(0.0, config.init_std / depth_scale, generator=rng))
+
+
+def build_llama_config(**settings: Any) -> LlamaConfig:
+    """Build a config from keyword arguments, which are named like the `model.*` settings and have the same defaults.
+
+    `num_layers`, `hidden_size`, `num_heads` and `intermediate_size` are required.
+    """
+    defaults: dict[str, Any] = {
+        "name": "llama", "vocab_size": 32_000, "context_length": 1024, "rope_theta": 10_000.0, "norm_eps": 1e-5,
+        "init_std": 0.02, "document_end": None, "segment_cap": None, "window_blocks": None,
+    }  # fmt: skip
+    return LlamaConfig(**(defaults | settings))
 
 
 def build_model(
     config: LlamaConfig,
     *,
     seed: int | Sequence[int],
-    device: torch.device | str,
-    dtype: torch.dtype,
-    attention: str,
-    loss: LossImpl,
-    products: torch.dtype | None = None,
+    attention: str = "auto",
     num_workers: int | None = None,
+    **options: Any,
 ) -> Llama:
-    """Build a Llama and initialize it from a seed, without touching the global RNG state.
-
-    Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
-    residual projections. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do
-    not depend on device or dtype. A worker starts from the same weights as a single model with the same seed.
-
-    See `Llama` for the other arguments and the errors.
+    """Build a Llama with its fast path, without touching the global RNG state. See `Llama` for options and errors.
 
     Args:
         seed: One seed for all workers, or one seed per worker.
-    """
-    model = Llama(
-        config,
-        attention=attention,
-        loss=loss,
-        device=device,
-        dtype=dtype,
-        products=products,
-        num_workers=num_workers,
-    )
-    init_weights(model, seed=seed)
-    return model
-
-
-@torch.no_grad()
-def init_weights(model: Llama, *, seed: int | Sequence[int]) -> None:
-    """Initialize all parameters in place, from one shared seed or from one seed per worker.
+        num_workers: Number of model replicas for simulated decentralized training (see `worker_axis`), or None.
 
     Raises:
         ValueError: The number of seeds differs from the number of workers.
     """
-    if isinstance(seed, int):
-        parameters: dict[str, Tensor] = dict(model.named_parameters())
-        _init_from_seed(parameters, model.config, has_worker_axis=model.num_workers is not None, seed=seed)
-        return
-    if len(seed) != model.num_workers:
-        raise ValueError(f"got {len(seed)} seeds for {model.num_workers} workers; expected one seed per worker")
-    for worker, worker_seed in enumerate(seed):
-        parameters = {name: p[worker] for name, p in model.named_parameters()}
-        _init_from_seed(parameters, model.config, has_worker_axis=False, seed=worker_seed)
+    # Both modules import this one.
+    from llama_c4.model.fused_llama import FusedLlama
+    from llama_c4.model.worker_axis import add_worker_axis
 
-
-def _init_from_seed(parameters: dict[str, Tensor], config: LlamaConfig, *, has_worker_axis: bool, seed: int) -> None:
-    """Draw the weights of a single model, and broadcast them along the worker axis if there is one."""
-    rng = make_generator(seed, "initial weights")
-    for name, parameter in parameters.items():
-        shape = parameter.shape[1:] if has_worker_axis else parameter.shape
-        if len(shape) < 2:
-            parameter.fill_(1.0)
-            continue
-        depth_scale = math.sqrt(2 * config.num_layers) if name.endswith(RESIDUAL_PROJECTIONS) else 1.0
-        values = torch.empty(shape, dtype=torch.float32).normal_(0.0, config.init_std / depth_scale, generator=rng)
-        parameter.copy_(values)
+    if not isinstance(seed, int) and len(seed) != num_workers:
+        raise ValueError(f"got {len(seed)} seeds for {num_workers} workers; expected one seed per worker")
+    seeds = [seed] * (num_workers or 1) if isinstance(seed, int) else seed
+    model = Llama(config, seed=seeds[0], attention=attention, **options)
+    model.fast_path = FusedLlama.for_attention(attention)
+    if num_workers is not None:
+        add_worker_axis(model, seeds)
+    return model
 
 
 def _check_config(config: LlamaConfig, dtype: torch.dtype) -> None:

@@ -24,7 +24,7 @@ from llama_c4.model.ops.attention_masks import find_earliest_keys, find_segment_
 from llama_c4.model.ops.flex_attention import build_block_mask
 from llama_c4.model.ops.linear import linear
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
-from llama_c4.model.rope import apply_rope
+from llama_c4.model.rope import apply_interleaved_rope
 from llama_c4.model.speedrun_layout import ATTENTION_LAYERS, NUM_HEADS, head_sizes
 
 NORM_EPS = 2.0**-23
@@ -116,7 +116,7 @@ def apply_attention(
     # QK-norm, then RoPE on the first D/2 features.
     qk = rms_norm(qk.to(inputs.angles.dtype))
     rope_size = 2 * inputs.angles.shape[-2]
-    qk = torch.cat((apply_rope(qk[..., :rope_size], inputs.angles), qk[..., rope_size:]), dim=-1)
+    qk = torch.cat((apply_interleaved_rope(qk[..., :rope_size], inputs.angles), qk[..., rope_size:]), dim=-1)
     q, k = qk.chunk(2, dim=-2)
     if kind == "wide":
         k = torch.cat((k[..., :rope_size], _shift_keys(k[..., rope_size:])), dim=-1)

@@ -24,6 +24,7 @@ logger = get_logger(__name__)
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 
+USER_CODE_RECOMPILE_LIMIT = 64
 COMPILE_REQUIREMENTS = "gcc, the Python headers (Python.h, package python3-dev), and g++ for a CPU or Triton for a GPU"
 
 
@@ -55,22 +56,29 @@ def treat_compiler_error_as_stop(stop_requested: Callable[[], bool]) -> Iterator
         raise
 
 
-def compile_static(function: Callable[..., Tensor], *, mode: str = "default") -> Callable[..., Tensor]:
-    """Compile a function as one graph with static shapes, regardless of Dynamo's recompile limits.
+def compile_static(
+    function: Callable[..., Tensor], *, mode: str = "default", fullgraph: bool = True
+) -> Callable[..., Tensor]:
+    """Compile a function with static shapes, regardless of Dynamo's recompile limits.
 
     Dynamo allows 8 graphs per code object, and all models of a sweep share their code. The limits are therefore lifted,
     but only while the returned function runs. Calling `torch.compiler.reset()` instead would also discard the caller's
     compiled functions and the graphs that later runs can reuse.
+
+    Args:
+        fullgraph: Require a single graph. Pass False for user code, which may also recompile on every call and is
+            therefore limited to `USER_CODE_RECOMPILE_LIMIT` graphs. Beyond that, torch warns and runs it eagerly.
     """
+    limit = sys.maxsize if fullgraph else USER_CODE_RECOMPILE_LIMIT
     if torch.__version__.startswith("2.10."):
         # Mix-order reduction can give wrong gradients in 2.10: https://github.com/pytorch/pytorch/issues/190796
         options = {**torch._inductor.list_mode_options(mode), "triton.mix_order_reduction": False}
-        compiled = torch.compile(function, options=options, dynamic=False, fullgraph=True)
+        compiled = torch.compile(function, options=options, dynamic=False, fullgraph=fullgraph)
     else:
-        compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=True)
+        compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=fullgraph)
 
     def call(*operands: Tensor) -> Tensor:
-        with torch._dynamo.config.patch(recompile_limit=sys.maxsize, accumulated_recompile_limit=sys.maxsize):
+        with torch._dynamo.config.patch(recompile_limit=limit, accumulated_recompile_limit=sys.maxsize):
             return compiled(*operands)
 
     return call
@@ -97,6 +105,7 @@ def compile_for_shape(
     shape: tuple[int, ...],
     mode: str | None,
     fallback: Callable[..., Tensor] | None = None,
+    fullgraph: bool = True,
 ) -> Callable[..., Tensor]:
     """Compile a function for one shape of its first argument, the tokens.
 
@@ -107,6 +116,7 @@ def compile_for_shape(
         shape: The token shape to compile for.
         mode: A torch.compile mode; None disables compilation.
         fallback: The function for other shapes. Defaults to `function` in eager mode.
+        fullgraph: See `compile_static`.
     Returns:
         A function that dispatches on the token shape.
     Raises:
@@ -114,7 +124,7 @@ def compile_for_shape(
     """
     if mode is None:
         return function
-    compiled = compile_static(function, mode=mode)
+    compiled = compile_static(function, mode=mode, fullgraph=fullgraph)
     eager = fallback or function
     compiled_shape = torch.Size(shape)
     num_calls = 0

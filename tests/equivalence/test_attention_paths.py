@@ -159,11 +159,12 @@ def test_curvature_of_a_model_trained_with_fused_attention_equals_its_dense_hess
     torch.testing.assert_close(product.flatten(), dense @ direction, rtol=1e-8, atol=1e-10)
 
 
-def test_double_backward_through_fused_path_is_rejected_with_a_hint() -> None:
-    model = tiny_llama(attention="auto", loss="plain")
+def test_double_backward_through_the_fused_path_equals_the_reference() -> None:
+    model, reference = tiny_llama(attention="auto", loss="chunked"), tiny_llama()
     tokens, targets = batch(2, 4)
-    with pytest.raises(RuntimeError, match=r"double backward.* attention=reference and loss=plain"):
-        hessian_vector_product(model, tokens, targets, random_direction(model))
+    direction = random_direction(model)
+    actual, expected = (hessian_vector_product(m, tokens, targets, direction) for m in (model, reference))
+    torch.testing.assert_close(actual, expected, rtol=1e-10, atol=1e-10)
 
 
 def test_curvature_leaves_gradients_and_generators_untouched() -> None:

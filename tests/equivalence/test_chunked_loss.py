@@ -140,19 +140,20 @@ def test_full_logits_are_never_materialized(monkeypatch: pytest.MonkeyPatch) -> 
     assert largest == V * C  # the weight and its gradient; a chunk of logits is V · 5, all logits V · 23
 
 
-def test_double_backward_is_rejected_with_a_hint() -> None:
+def test_second_derivatives_equal_those_of_the_plain_loss() -> None:
     hidden, weight, labels = case()
-    total = cross_entropy_sum(hidden, weight, labels, impl="chunked")
-    with pytest.raises(RuntimeError, match=r"chunked cross-entropy .*double backward.*loss=plain"):
-        torch.autograd.grad(total, hidden, create_graph=True)
+    results = []
+    for impl in ("chunked", "plain"):
+        total = cross_entropy_sum(hidden, weight, labels, impl=impl)
+        (first,) = torch.autograd.grad(total, hidden, create_graph=True)
+        results.append(torch.autograd.grad(first.square().sum(), (hidden, weight)))
+    torch.testing.assert_close(*results)
 
 
-def test_second_backward_through_the_same_graph_is_rejected() -> None:
+def test_second_backward_through_the_same_graph_gives_the_same_gradients() -> None:
     hidden, weight, labels = case()
-    total = cross_entropy_sum(hidden, weight, labels, impl="chunked")
-    total.backward(retain_graph=True)
-    with pytest.raises(RuntimeError, match="called twice"):
-        total.backward()
+    total = 3 * cross_entropy_sum(hidden, weight, labels, impl="chunked")
+    torch.testing.assert_close(*(torch.autograd.grad(total, (hidden, weight), retain_graph=True) for _ in range(2)))
 
 
 @pytest.mark.parametrize("native", [True, False])

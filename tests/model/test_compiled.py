@@ -9,12 +9,15 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from torch import nn
 
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.model.compiled import compile_chunk_kernels, compile_loss
+from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.llama import RMSNorm, SwiGLU
 from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum
 from tests.compiler import needs_compiler
-from tests.tiny_llama import tiny_llama
+from tests.tiny_llama import llama_config, tiny_llama
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +44,81 @@ def test_compiled_graph_size_is_independent_of_the_number_of_chunks(monkeypatch:
         )
         torch.testing.assert_close(actual, reference, rtol=1e-9, atol=1e-9)
     assert len(sizes) == 2 and sizes[0] == sizes[1]
+
+
+@pytest.fixture
+def graph_calls(monkeypatch: pytest.MonkeyPatch) -> list[None]:
+    """Trace with Dynamo but generate no code. The list grows by one item per call of a compiled graph."""
+    calls = list[None]()
+
+    def backend(graph: torch.fx.GraphModule, inputs: object) -> Callable[..., Any]:
+        return lambda *args: calls.append(None) or graph.forward(*args)
+
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    torch._dynamo.reset()
+    return calls
+
+
+TOKENS = torch.randint(0, 17, (2, 4), generator=torch.Generator().manual_seed(0))
+
+
+class _Wrapped(LanguageModel):
+    """A model that has only `forward`, with a graph break."""
+
+    config = llama_config()
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.inner = tiny_llama(attention="auto")
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        logits = self.inner(tokens)
+        torch._dynamo.graph_break()
+        return 2 * logits
+
+
+MODELS: dict[str, Callable[[], LanguageModel]] = {
+    "chunked": partial(tiny_llama, attention="auto", loss="chunked"),
+    "plain": partial(tiny_llama, attention="auto", loss="plain"),
+    "wrapped": _Wrapped,
+}
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_hooks_added_after_compilation_fire_and_compiled_code_returns(kind: str, graph_calls: list[None]) -> None:
+    model = MODELS[kind]()
+    loss = compile_loss(model, shape=(2, 4), mode="default")
+    expected, fired = loss(TOKENS, TOKENS), list[nn.Module]()
+    for module in (model, next(m for m in model.modules() if isinstance(m, nn.Linear))):
+        graph_calls.clear()
+        with module.register_forward_hook(lambda hooked, *_: fired.append(hooked)):
+            torch.testing.assert_close(loss(TOKENS, TOKENS), expected, rtol=1e-12, atol=0)
+        assert fired == [module] and not graph_calls
+        fired.clear()
+        assert torch.equal(loss(TOKENS, TOKENS), expected) and graph_calls and not fired
+
+
+@pytest.mark.parametrize("kind", ["chunked", "wrapped"])
+def test_changes_after_compilation_take_effect(
+    kind: str, graph_calls: list[None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = MODELS[kind]()
+    ffn = next(m for m in model.modules() if isinstance(m, SwiGLU))
+    loss = compile_loss(model, shape=(2, 4), mode="default")
+    previous = loss(TOKENS, TOKENS)
+    for owner, name, value in (
+        (ffn, "w_up", nn.Sequential(ffn.w_up, nn.Tanh())),
+        (RMSNorm, "forward", lambda self, x: x * self.weight),
+        (ffn, "forward", torch.sin),
+        (ffn, "forward", torch.cos),
+    ):
+        monkeypatch.setattr(owner, name, value)
+        graph_calls.clear()
+        actual = loss(TOKENS, TOKENS)
+        expected = F.cross_entropy(model(TOKENS).flatten(0, 1), TOKENS.flatten(), reduction="sum")
+        torch.testing.assert_close(actual, expected, rtol=1e-12, atol=0)
+        assert graph_calls and abs(actual - previous) > 1e-6
+        previous = actual
 
 
 @needs_compiler

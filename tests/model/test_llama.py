@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.model.llama import Llama, build_model
+from llama_c4.config.compose import compose_config
+from llama_c4.model.llama import Llama, build_llama_config, build_model
 from tests.compiler import needs_compiler
 from tests.tiny_llama import llama_config, tiny_llama
 
@@ -62,6 +63,18 @@ def test_seed_determines_the_weights_regardless_of_dtype() -> None:
     float32 = tiny_llama(dtype=torch.float32).state_dict()
     assert all(torch.equal(float64[name], float32[name].double()) for name in float64)
     assert not torch.equal(built(seed=1).embedding.weight, built(seed=2).embedding.weight)
+
+
+def test_constructor_needs_only_the_sizes_and_initializes_from_the_global_generator() -> None:
+    config = build_llama_config(num_layers=8, hidden_size=320, num_heads=5, intermediate_size=896)
+    assert config == compose_config(["model=20m", "data=markov"]).model
+    weights = []
+    with torch.random.fork_rng():
+        for seed in (1, 1, 2):
+            torch.manual_seed(seed)
+            weights.append(Llama(llama_config(vocab_size=2000)).embedding.weight)
+    assert torch.equal(weights[0], weights[1]) and not torch.equal(weights[0], weights[2])
+    assert weights[0].std().item() == pytest.approx(0.2, rel=0.05)
 
 
 def test_matrices_are_initialized_independently() -> None:

@@ -8,7 +8,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.model.rope import RotaryTable, apply_rope, compute_rope_table, interleave_halves
+from llama_c4.model import llama
+from llama_c4.model.llama import RotaryTable
+from llama_c4.model.rope import apply_interleaved_rope, interleave_halves
 from tests.tiny_llama import tiny_llama
 
 T, H, K = 6, 3, 8
@@ -26,6 +28,16 @@ def half_split(x: Tensor, theta: float) -> Tensor:
     return out
 
 
+def compute_rope_table(length: int, head_size: int, theta: float, *, dtype: torch.dtype) -> Tensor:
+    return RotaryTable(length, head_size, theta).to(dtype).table
+
+
+def test_rotation_matches_the_half_split_formula() -> None:
+    x = torch.randn(2, T, H, K, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    rotated = llama.apply_rope(x.transpose(1, 2), compute_rope_table(T, K, 500.0, dtype=torch.float64))
+    torch.testing.assert_close(rotated.transpose(1, 2), half_split(x, 500.0), rtol=0, atol=1e-13)
+
+
 def interleaved(x: Tensor) -> Tensor:
     return x.unflatten(-1, (2, K // 2)).transpose(-1, -2).flatten(-2)
 
@@ -33,7 +45,9 @@ def interleaved(x: Tensor) -> Tensor:
 def test_interleaved_rotation_matches_the_half_split_formula() -> None:
     x = torch.randn(2, T, H, K, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     table = compute_rope_table(T, K, 500.0, dtype=torch.float64)
-    torch.testing.assert_close(apply_rope(interleaved(x), table), interleaved(half_split(x, 500.0)), rtol=0, atol=1e-13)
+    torch.testing.assert_close(
+        apply_interleaved_rope(interleaved(x), table), interleaved(half_split(x, 500.0)), rtol=0, atol=1e-13
+    )
 
 
 def test_reordered_projections_give_the_reordered_heads() -> None:
@@ -47,7 +61,7 @@ def test_reordered_projections_give_the_reordered_heads() -> None:
 def test_scores_depend_only_on_relative_position() -> None:
     q, k = (torch.randn(1, 1, K, dtype=torch.float64, generator=torch.Generator().manual_seed(s)) for s in (0, 1))
     table = compute_rope_table(T, K, 10_000.0, dtype=torch.float64)
-    rotated_q, rotated_k = (apply_rope(x.expand(T, 1, K), table)[:, 0] for x in (q, k))
+    rotated_q, rotated_k = (apply_interleaved_rope(x.expand(T, 1, K), table)[:, 0] for x in (q, k))
     scores = rotated_q @ rotated_k.mT
     for distance in range(1 - T, T):
         diagonal = scores.diagonal(distance)
@@ -60,9 +74,9 @@ def test_real_arithmetic_under_compile_matches_complex_arithmetic(
 ) -> None:
     x = torch.randn(2, T, H, K, dtype=dtype, generator=torch.Generator().manual_seed(0))
     table = compute_rope_table(T, K, 100.0, dtype=dtype)
-    eager = apply_rope(x, table)
+    eager = apply_interleaved_rope(x, table)
     monkeypatch.setattr(torch.compiler, "is_compiling", lambda: True)
-    torch.testing.assert_close(apply_rope(x, table), eager, rtol=1e-6, atol=1e-6)
+    torch.testing.assert_close(apply_interleaved_rope(x, table), eager, rtol=1e-6, atol=1e-6)
 
 
 def test_angles_are_computed_in_the_dtype_of_the_table() -> None:
@@ -93,7 +107,8 @@ def test_round_trip_cast_preserves_the_table() -> None:
 
 
 def test_to_empty_materializes_a_meta_table() -> None:
-    table = RotaryTable(length=T, head_size=K, theta=100.0, device=torch.device("meta"), dtype=torch.float32)
+    with torch.device("meta"):
+        table = RotaryTable(T, K, 100.0)
     assert table.table.is_meta
     assert torch.equal(table.to_empty(device="cpu").table, compute_rope_table(T, K, 100.0, dtype=torch.float32))
 

@@ -245,3 +245,11 @@ def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
     loss = compile_loss(model, shape=(2, length), mode=mode)(tokens, tokens)
     torch.testing.assert_close(loss, model.loss_from_hidden(unsplit, tokens), rtol=1e-12, atol=0)
     assert len(lengths) == 3 and max(lengths) < length / 2
+
+
+def test_hook_on_the_model_takes_effect_in_its_losses() -> None:
+    model = golden_model()
+    with model.register_forward_hook(lambda _, inputs, logits: torch.zeros_like(logits)):
+        losses, total = model.token_losses(TOKENS[:-1], TOKENS[1:]), model.loss_sum(TOKENS[:-1], TOKENS[1:])
+    uniform = torch.full_like(losses, model.config.vocab_size).log()
+    torch.testing.assert_close((losses, total), (uniform, uniform.sum()))

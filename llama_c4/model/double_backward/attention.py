@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.model.ops.linear import reject_double_backward
+from llama_c4.model.ops.higher_order import reject_double_backward
 
 QUERIES_PER_SLICE = {"cpu": 128, "cuda": 4096}
 """Query positions per slice, by device type."""

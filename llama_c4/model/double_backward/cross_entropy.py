@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS
-from llama_c4.model.double_backward.linear import is_graph_only, nan_placeholder
-from llama_c4.model.ops.linear import reject_double_backward
+from llama_c4.model.double_backward.linear import nan_placeholder, skips_gradient
+from llama_c4.model.ops.higher_order import reject_double_backward
 
 IGNORE_INDEX = -100
 """Label of positions that are excluded from the loss."""
@@ -45,7 +45,7 @@ class _CrossEntropy(torch.autograd.Function):
         for rows in _row_chunks(hidden):
             total += _logits_to_residual_(torch.mm(hidden[rows], weight.mT, out=residual[rows]), labels[rows])
         ctx.save_for_backward(hidden, weight, residual, labels)
-        ctx.graph_only = is_graph_only()
+        ctx.graph_only = skips_gradient(weight)
         return total
 
     @staticmethod

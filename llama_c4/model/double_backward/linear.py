@@ -2,9 +2,8 @@
 
 For a loss L with Hessian H, H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside
 `graph_only_gradients`, the weight gradient gᵀx (for output gradient g and input x) is therefore replaced by a
-differentiable placeholder filled with NaN. This saves one ninth of an HVP's FLOPs. It is valid only if each weight is a
-linear function of the parameters. Otherwise the second derivative depends on the placeholder's value, and the result is
-NaN.
+differentiable placeholder filled with NaN. This saves one ninth of an HVP's FLOPs. It is valid only if the weight is a
+linear function of the parameters, so other weights, such as parametrized ones, keep their true gradient.
 """
 
 from __future__ import annotations
@@ -19,9 +18,13 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from llama_c4.model.ops.linear import reject_double_backward
+from llama_c4.model.ops.higher_order import reject_double_backward
 
 _GRAPH_ONLY = ContextVar("graph_only", default=False)
+_REARRANGING_NODES = frozenset(
+    f"{name}Backward0"
+    for name in ("Cat", "Clone", "Select", "Slice", "Split", "T", "Transpose", "Unbind", "UnsafeView", "View")
+)
 
 
 @contextmanager
@@ -35,14 +38,21 @@ def graph_only_gradients() -> Iterator[None]:
         _GRAPH_ONLY.reset(token)
 
 
-def is_graph_only() -> bool:
-    """Check whether `graph_only_gradients` is active. Call it in forward: backward may run in another thread."""
-    return _GRAPH_ONLY.get()
+def skips_gradient(weight: Tensor) -> bool:
+    """Check whether a weight's gradient may be a placeholder. Call it in forward: backward may use another thread."""
+    return _GRAPH_ONLY.get() and (weight.grad_fn is None or _only_rearranges(weight.grad_fn))
+
+
+def _only_rearranges(node: Any) -> bool:
+    """Check whether the autograd graph below a node only selects, reorders and concatenates parameters."""
+    if node is None or not node.next_functions:
+        return True
+    return node.name() in _REARRANGING_NODES and all(_only_rearranges(child) for child, _ in node.next_functions)
 
 
 def build_checkpoint_contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
     """Return the `context_fn` contexts that make activation checkpointing rebuild the same autograd graph."""
-    return nullcontext(), graph_only_gradients() if is_graph_only() else nullcontext()
+    return nullcontext(), graph_only_gradients() if _GRAPH_ONLY.get() else nullcontext()
 
 
 def nan_placeholder(weight: Tensor) -> Tensor:
@@ -57,7 +67,7 @@ class _GraphOnlyMode(TorchFunctionMode):
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         replacement = {F.linear: _Linear, F.embedding: _Embedding}.get(func)
-        if replacement is None or len(args) != 2 or kwargs or args[1].dim() != 2:
+        if replacement is None or len(args) != 2 or kwargs or args[1].dim() != 2 or not skips_gradient(args[1]):
             return func(*args, **(kwargs or {}))
         return func(*args) if torch.is_autocast_enabled(args[0].device.type) else replacement.apply(*args)
 

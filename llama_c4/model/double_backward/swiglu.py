@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.ops.linear import reject_double_backward
+from llama_c4.model.ops.higher_order import reject_double_backward
 
 
 def double_backward_swiglu(gate: Tensor, up: Tensor) -> Tensor:

@@ -2,7 +2,8 @@
 
 All implementations compute softmax(q kᵀ / sqrt(K) + mask) v per head. The fused implementation is torch's
 scaled_dot_product_attention (SDPA), with a kernel that torch chooses or that the user selects. The reference
-implementation uses basic tensor operations and can be differentiated any number of times.
+implementation uses basic tensor operations and can be differentiated any number of times. SDPA has neither second
+derivatives nor full support for `torch.func`, so the fused implementation switches to the reference for those.
 
 Notation: T sequence length, H heads, K head size.
 """
@@ -19,7 +20,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.model.hooks import is_transformed
 from llama_c4.model.ops.flex_attention import build_block_mask, run_flex_attention
+from llama_c4.model.ops.higher_order import recompute_gradients
 from llama_c4.model.ops.linear import emulates_bfloat16
 from llama_c4.runtime.compilation import compile_static
 
@@ -85,6 +88,11 @@ def build_attention(
     return forced_attention
 
 
+def is_builtin_attention(function: object) -> bool:
+    """Check whether a function is one of the interchangeable implementations that `build_attention` returns."""
+    return getattr(function, "__globals__", None) is globals()
+
+
 def fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
     """Run SDPA, causal or masked, with the kernel that torch chooses."""
     if mask is None:
@@ -120,7 +128,31 @@ def _batched_sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tenso
 
 
 def _sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
-    return F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None)
+    is_eager = not torch.compiler.is_compiling()
+    if is_eager and is_transformed():
+        return reference_attention(q, k, v, mask)
+    output = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None)
+    return _DifferentiableBackward.apply(output, q, k, v, mask) if is_eager and output.requires_grad else output
+
+
+class _DifferentiableBackward(torch.autograd.Function):
+    """Identity on SDPA's output. Under `create_graph=True`, backward bypasses SDPA and uses `reference_attention`."""
+
+    @staticmethod
+    def forward(ctx: Any, output: Tensor, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
+        ctx.save_for_backward(q, k, v)  # SDPA saves the same tensors
+        ctx.mask = mask
+        return output.detach()
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        if not torch.is_grad_enabled():
+            return grad, None, None, None, None
+
+        def reference(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+            return reference_attention(q, k, v, ctx.mask)
+
+        return None, *recompute_gradients(reference, ctx.saved_tensors, grad), None
 
 
 def reference_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:

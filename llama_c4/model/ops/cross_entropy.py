@@ -5,8 +5,8 @@ It is computed in float32 (float64 for float64 models). Three implementations gi
 
 * *plain* materializes all logits, [rows, V], and uses autograd. It can be differentiated any number of times.
 * *chunked* fuses the output head with the loss. It processes chunks of rows in one reused buffer and computes the
-  gradients in the forward pass, so the full logits are never materialized and backward only rescales. It has no double
-  backward.
+  gradients in the forward pass, so the full logits are never materialized and backward only rescales. Under
+  `create_graph=True`, and in a second backward pass, it recomputes the gradients with *plain*.
 
       dz = softmax(z) - onehot(y),   dh = dz E,   dE = sum over chunks of dzᵀ h
 
@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -31,7 +32,8 @@ from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.double_backward.cross_entropy import IGNORE_INDEX, double_backward_cross_entropy_sum
-from llama_c4.model.ops.linear import cpu_supports_bfloat16, get_matmul_dtype, linear, reject_double_backward
+from llama_c4.model.ops.higher_order import recompute_gradients
+from llama_c4.model.ops.linear import cpu_supports_bfloat16, get_matmul_dtype, linear
 
 LossImpl = Literal["plain", "chunked"]
 """The implementations available for training."""
@@ -131,13 +133,17 @@ def cross_entropy_sum(
     worker_axis = weight.shape[:-2]
     rows, labels = hidden.flatten(len(worker_axis), -2), targets.flatten(len(worker_axis))
     if impl == "chunked":
-        chunk_kernels = kernels if cap is None else cap.wrap_kernels(kernels)
         return chunked_cross_entropy_sum(
-            rows, weight, labels, chunk_rows=CHUNK_ROWS[hidden.device.type], kernels=chunk_kernels
+            rows, weight, labels, chunk_rows=CHUNK_ROWS[hidden.device.type], kernels=kernels, cap=cap
         )
     if impl == "double_backward" and cap is None:
         return double_backward_cross_entropy_sum(rows, weight, labels)
-    logits = linear(rows, weight)
+    return _plain_cross_entropy_sum(rows, weight, labels=labels, cap=cap)
+
+
+def _plain_cross_entropy_sum(hidden: Tensor, weight: Tensor, *, labels: Tensor, cap: Softcap | None) -> Tensor:
+    worker_axis = weight.shape[:-2]
+    logits = linear(hidden, weight)
     upcast = _upcast(logits)
     if cap is not None:
         upcast = cap(upcast)
@@ -148,7 +154,13 @@ def cross_entropy_sum(
 
 
 def chunked_cross_entropy_sum(
-    hidden: Tensor, weight: Tensor, labels: Tensor, *, chunk_rows: int, kernels: ChunkKernels = EAGER_KERNELS
+    hidden: Tensor,
+    weight: Tensor,
+    labels: Tensor,
+    *,
+    chunk_rows: int,
+    kernels: ChunkKernels = EAGER_KERNELS,
+    cap: Softcap | None = None,
 ) -> Tensor:
     """Sum the cross-entropy without materializing the full logits.
 
@@ -158,14 +170,13 @@ def chunked_cross_entropy_sum(
         labels: Target ids, [rows] or [N, rows].
         chunk_rows: Rows of logits to materialize at a time. Workers are processed sequentially.
         kernels: The softmax kernels, eager or compiled.
-
-    Raises:
-        RuntimeError: In backward, if `create_graph` is set or backward is called twice.
+        cap: Optional soft cap on the logits.
     """
     dtype = get_matmul_dtype(hidden.device, weight.dtype)
+    kernels = kernels if cap is None else cap.wrap_kernels(kernels)
     with torch.autocast(hidden.device.type, enabled=False):
         if torch.is_grad_enabled() and (hidden.requires_grad or weight.requires_grad):
-            return _ChunkedCrossEntropy.apply(hidden, weight, labels, chunk_rows, dtype, kernels)
+            return _ChunkedCrossEntropy.apply(hidden, weight, labels, chunk_rows, dtype, kernels, cap)
         return _sum_without_gradients(hidden, weight, labels, chunk_rows, dtype, kernels)
 
 
@@ -181,7 +192,10 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         chunk_rows: int,
         dtype: torch.dtype,
         kernels: ChunkKernels,
+        cap: Softcap | None,
     ) -> Tensor:
+        ctx.save_for_backward(hidden, weight, labels)
+        ctx.cap = cap
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = hidden.new_empty(weight.shape, dtype=weight.dtype) if ctx.needs_input_grad[1] else None
         ctx.gradients = (grad_hidden, grad_weight)
@@ -205,12 +219,15 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        reject_double_backward("the chunked cross-entropy")
-        if ctx.gradients is None:
-            raise RuntimeError("the chunked cross-entropy supports a single backward pass; backward was called twice")
         gradients, ctx.gradients = ctx.gradients, None
-        factor = grad.view(*grad.shape, 1, 1)  # one factor per worker
-        return *(None if g is None else g.mul_(factor) for g in gradients), None, None, None, None
+        if gradients is None or torch.is_grad_enabled():
+            hidden, weight, labels = ctx.saved_tensors
+            plain = partial(_plain_cross_entropy_sum, labels=labels, cap=ctx.cap)
+            gradients = recompute_gradients(lambda h, w: plain(h.to(w.dtype), w), (hidden, weight), grad)
+        else:
+            factor = grad.view(*grad.shape, 1, 1)  # one factor per worker
+            gradients = [None if g is None else g.mul_(factor) for g in gradients]
+        return *gradients, None, None, None, None, None
 
 
 def _sum_without_gradients(

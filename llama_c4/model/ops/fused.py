@@ -1,20 +1,33 @@
 """RMSNorm and the SwiGLU activation with hand-written backward passes, for training.
 
 Element-wise operations are bound by memory bandwidth. These implementations read and write less memory than autograd
-and save fewer activations: a norm saves its input or its output, and SwiGLU saves only its input.
+and save fewer activations: a norm saves its input or its output, and SwiGLU saves only its input. Under
+`create_graph=True`, backward uses differentiable operations instead.
 
 Notation: N workers (in simulated decentralized training), C hidden size, F intermediate size.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.ops.linear import reject_double_backward
+from llama_c4.model.ops.higher_order import recompute_gradients
+
+
+def rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
+    """Compute x / sqrt(mean(x²) + eps) · scale with basic operations. A scale [N, C] applies to x [N, ..., C]."""
+    return x * torch.rsqrt(x.square().mean(dim=-1, keepdim=True) + eps) * broadcast_scale(scale, x)
+
+
+def swiglu_of_halves(gate_up: Tensor) -> Tensor:
+    """Compute silu(gate) · up from their concatenation with basic operations, [..., 2F] → [..., F]."""
+    gate, up = gate_up.chunk(2, dim=-1)
+    return F.silu(gate) * up
 
 
 def fused_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
@@ -44,12 +57,17 @@ def fused_unscaled_rms_norm(x: Tensor, eps: float, dtype: torch.dtype) -> Tensor
         x: [..., C]. Statistics are computed in its dtype.
         dtype: Output dtype.
     """
-    return _UnscaledRMSNorm.apply(x, eps, dtype)
+    return _UnscaledRMSNorm.apply(x, eps, dtype)[0]
 
 
-def fused_swiglu(gate_up: Tensor) -> Tensor:
+def fused_swiglu(gate: Tensor, up: Tensor) -> Tensor:
+    """Compute silu(gate) · up. Backward recomputes silu(gate)."""
+    return _SwiGLU.apply(gate, up)
+
+
+def fused_swiglu_of_halves(gate_up: Tensor) -> Tensor:
     """Compute silu(gate) · up from their concatenation, [..., 2F] → [..., F]. Backward recomputes silu(gate)."""
-    return _SwiGLU.apply(gate_up)
+    return _SwiGLUOfHalves.apply(gate_up)
 
 
 class _RMSNorm(torch.autograd.Function):
@@ -58,12 +76,14 @@ class _RMSNorm(torch.autograd.Function):
         norm = torch.linalg.vector_norm(x, dim=-1, keepdim=True)
         r = norm.square_().div_(x.shape[-1]).add_(eps).rsqrt_()
         ctx.save_for_backward(x, r, scale)
+        ctx.eps = eps
         return torch.mul(x, r).mul_(broadcast_scale(scale, x))
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor, None]:
-        reject_double_backward("the fused RMSNorm")
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         x, r, scale = ctx.saved_tensors
+        if torch.is_grad_enabled():
+            return *recompute_gradients(partial(rms_norm, eps=ctx.eps), (x, scale), grad), None
         u = x * r
         buffer = grad * u
         row_dim = scale.dim() - 1  # first dimension after the worker axis, if any
@@ -77,24 +97,41 @@ class _RMSNorm(torch.autograd.Function):
 
 
 class _UnscaledRMSNorm(torch.autograd.Function):
+    """Returns (u, r). Backward reads r, so second derivatives need it as an output, with dr/dx = -r² u / C."""
+
     @staticmethod
-    def forward(ctx: Any, x: Tensor, eps: float, dtype: torch.dtype) -> Tensor:
+    def forward(ctx: Any, x: Tensor, eps: float, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
         norm = torch.linalg.vector_norm(x, dim=-1, keepdim=True)
         r = norm.square().div(x.shape[-1]).add(eps).rsqrt()
         u = torch.mul(x, r).to(dtype)
         ctx.save_for_backward(u, r)
-        return u
+        return u, r
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
-        reject_double_backward("the fused RMSNorm")
+    def backward(ctx: Any, grad: Tensor, grad_r: Tensor) -> tuple[Tensor, None, None]:
         u, r = ctx.saved_tensors
         u, grad = u.to(r.dtype), grad.to(r.dtype)
-        mean = (grad * u).mean(dim=-1, keepdim=True)
+        mean = torch.addcmul((grad * u).mean(dim=-1, keepdim=True), grad_r, r, value=1 / u.shape[-1])
         return torch.addcmul(grad, u, mean, value=-1).mul_(r), None, None
 
 
 class _SwiGLU(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, gate: Tensor, up: Tensor) -> Tensor:
+        ctx.save_for_backward(gate, up)
+        return F.silu(gate).mul_(up)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, ...]:
+        gate, up = ctx.saved_tensors
+        if torch.is_grad_enabled():
+            return recompute_gradients(lambda gate, up: F.silu(gate) * up, (gate, up), grad)
+        grad_gate = grad * up
+        torch.ops.aten.silu_backward.grad_input(grad_gate, gate, grad_input=grad_gate)
+        return grad_gate, F.silu(gate).mul_(grad)
+
+
+class _SwiGLUOfHalves(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, gate_up: Tensor) -> Tensor:
         ctx.save_for_backward(gate_up)
@@ -103,11 +140,12 @@ class _SwiGLU(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Tensor:
-        reject_double_backward("the fused SwiGLU gate")
         (gate_up,) = ctx.saved_tensors
+        if torch.is_grad_enabled():
+            return recompute_gradients(swiglu_of_halves, (gate_up,), grad)[0]
         gate, up = gate_up.chunk(2, dim=-1)
         grad_gate_up = torch.empty_like(gate_up)
         grad_gate, grad_up = grad_gate_up.chunk(2, dim=-1)
-        torch.mul(F.silu(gate), grad, out=grad_up)
-        torch.ops.aten.silu_backward.grad_input(grad * up, gate, grad_input=grad_gate)
+        torch.ops.aten.silu.out(gate, out=grad_up).mul_(grad)
+        torch.ops.aten.silu_backward.grad_input(torch.mul(grad, up, out=grad_gate), gate, grad_input=grad_gate)
         return grad_gate_up

@@ -13,13 +13,15 @@ Notation: N workers, n input features, m output features.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
+
+from llama_c4.model.hooks import is_transformed
+from llama_c4.model.ops.higher_order import reject_double_backward
 
 CPUINFO = Path("/proc/cpuinfo")
 _FLOAT16_ERROR = "float16 is not supported, because it needs loss scaling. Use bfloat16 or float32."
@@ -41,18 +43,6 @@ def _detect_native_bfloat16() -> bool:
 _CPU_MULTIPLIES_BFLOAT16 = _detect_native_bfloat16()
 
 
-ParameterFactory = Callable[..., nn.Parameter]
-"""Creates an uninitialized parameter of the given shape, prepending the worker axis if the model has one."""
-
-
-class Projection(nn.Module):
-    """Holds the weight [m, n] of a bias-free projection. It has no forward, because layers fuse several weights."""
-
-    def __init__(self, in_features: int, out_features: int, new_parameter: ParameterFactory) -> None:
-        super().__init__()
-        self.weight = new_parameter(out_features, in_features)
-
-
 def linear(x: Tensor, weight: Tensor) -> Tensor:
     """Compute x Wᵀ, respecting autocast.
 
@@ -63,7 +53,7 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
     Returns:
         [..., m], or [N, ..., m].
     """
-    if emulates_bfloat16(x.device):
+    if emulates_bfloat16(x.device) and not is_transformed():
         return _EmulatedBFloat16Linear.apply(x, weight)
     return _matmul(x, weight)
 
@@ -82,14 +72,6 @@ def get_matmul_dtype(device: torch.device, parameter_dtype: torch.dtype) -> torc
     if dtype == torch.float16:
         raise ValueError(_FLOAT16_ERROR)
     return dtype
-
-
-def cast_for_matmul(weight: Tensor) -> Tensor:
-    """Cast a weight to the matmul dtype in advance, so that several stacked weights share one cast kernel.
-
-    With emulated bfloat16 the weight is returned unchanged, to keep its gradient in float32.
-    """
-    return weight if emulates_bfloat16(weight.device) else weight.to(get_matmul_dtype(weight.device, weight.dtype))
 
 
 def emulates_bfloat16(device: torch.device) -> bool:
@@ -129,20 +111,3 @@ class _EmulatedBFloat16Linear(torch.autograd.Function):
             row_dim = weight.dim() - 2  # flatten all batch dimensions after the worker axis, if any
             grad_weight = grad_fp32.flatten(row_dim, -2).mT @ x_bf16.float().flatten(row_dim, -2)
         return grad_x, grad_weight
-
-
-def reject_double_backward(operation: str) -> None:
-    """Raise an error if a hand-written backward pass is being differentiated. Call it at the start of `backward`.
-
-    Gradients are enabled during backward only with `create_graph=True`. torch's `once_differentiable` is not
-    sufficient: it raises only if the second backward pass reaches that node, and `autograd.grad` with explicit inputs
-    can bypass the node and silently drop the term.
-
-    Raises:
-        RuntimeError: Backward was called with `create_graph=True`.
-    """
-    if torch.is_grad_enabled():
-        raise RuntimeError(
-            f"{operation} does not support double backward. For second derivatives, build the model with "
-            "attention=reference and loss=plain (runtime.attention, runtime.loss) and load the same weights."
-        )

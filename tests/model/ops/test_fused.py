@@ -6,8 +6,15 @@ import pytest
 import torch
 
 from llama_c4.model import backends, llama
-from llama_c4.model.layers import RMSNorm
-from llama_c4.model.ops.fused import fused_rms_norm, fused_swiglu, fused_unscaled_rms_norm
+from llama_c4.model.fused_llama import FusedLlama
+from llama_c4.model.ops.fused import (
+    fused_rms_norm,
+    fused_swiglu,
+    fused_swiglu_of_halves,
+    fused_unscaled_rms_norm,
+    rms_norm,
+    swiglu_of_halves,
+)
 from llama_c4.model.ops.linear import linear
 from tests.tiny_llama import llama_config
 
@@ -23,7 +30,7 @@ def unit_and_scale(x: torch.Tensor, scale: torch.Tensor, eps: float) -> torch.Te
 @pytest.mark.parametrize("fused_norm", [fused_rms_norm, unit_and_scale])
 def test_fused_norm_matches_plain_norm(fused_norm: object) -> None:
     x, scale, upstream = normal(3, 5, 16), normal(16, seed=1), normal(3, 5, 16, seed=2).detach()
-    plain, fused = backends.rms_norm(x, scale, 1e-3), fused_norm(x, scale, 1e-3)
+    plain, fused = rms_norm(x, scale, 1e-3), fused_norm(x, scale, 1e-3)
     torch.testing.assert_close(fused, plain, rtol=1e-13, atol=1e-13)
     expected = torch.autograd.grad(plain, (x, scale), upstream)
     torch.testing.assert_close(torch.autograd.grad(fused, (x, scale), upstream), expected, rtol=1e-12, atol=1e-12)
@@ -34,51 +41,40 @@ def test_fused_norm_matches_plain_norm(fused_norm: object) -> None:
 def test_folding_the_norm_scale_preserves_outputs_and_gradients(device: str, workers: tuple[int]) -> None:
     x, scale, upstream = normal(*workers, 2, 5, 16), normal(*workers, 16, seed=1), normal(*workers, 2, 5, 12, seed=2)
     weight = normal(*workers, 12, 16, seed=3)
-    backend = backends.build_backend("auto", device=torch.device(device), dtype=x.dtype, head_size=4)
-    actual = linear(backend.normalize(x, scale, 1e-3), backend.fold(weight, scale.unsqueeze(-2)))
-    expected = linear(backends.rms_norm(x, scale, 1e-3), weight)
+    backend = FusedLlama().get_backend(torch.device(device))
+    actual = linear(backend.normalize(x, scale, 1e-3), backend.fold(weight, scale))
+    expected = linear(rms_norm(x, scale, 1e-3), weight)
     torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
     gradients = [torch.autograd.grad(value, (x, scale, weight), upstream.detach()) for value in (actual, expected)]
     torch.testing.assert_close(*gradients, rtol=1e-11, atol=1e-11)
 
 
-def test_fused_swiglu_matches_plain_swiglu() -> None:
+def swiglu_of_parts(gate_up: torch.Tensor) -> torch.Tensor:
+    return fused_swiglu(*gate_up.chunk(2, dim=-1))
+
+
+@pytest.mark.parametrize("form", [fused_swiglu_of_halves, swiglu_of_parts])
+def test_fused_swiglu_matches_plain_swiglu(form: object) -> None:
     gate_up, upstream = normal(3, 5, 32), normal(3, 5, 16, seed=2).detach()
-    plain, fused = backends.swiglu(gate_up), fused_swiglu(gate_up)
+    plain, fused = swiglu_of_halves(gate_up), form(gate_up)
     torch.testing.assert_close(fused, plain, rtol=1e-13, atol=1e-13)
     expected = torch.autograd.grad(plain, gate_up, upstream)
     torch.testing.assert_close(torch.autograd.grad(fused, gate_up, upstream), expected, rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.parametrize("form", [backends.rms_norm, fused_rms_norm, unit_and_scale])
-def test_both_norms_pass_gradcheck(form: object) -> None:
-    assert torch.autograd.gradcheck(lambda x, scale: form(x, scale, 0.1), (normal(2, 3, 4), normal(4, seed=1)))
+@pytest.mark.parametrize("form", [rms_norm, fused_rms_norm, unit_and_scale])
+def test_norms_have_exact_first_and_second_derivatives(form: object) -> None:
+    for check in (torch.autograd.gradcheck, torch.autograd.gradgradcheck):
+        assert check(lambda x, scale: form(x, scale, 0.1), (normal(2, 3, 4), normal(4, seed=1)))
 
 
-@pytest.mark.parametrize("form", [backends.swiglu, fused_swiglu])
-def test_both_gates_pass_gradcheck(form: object) -> None:
-    assert torch.autograd.gradcheck(form, normal(2, 3, 4))
+@pytest.mark.parametrize("form", [swiglu_of_halves, fused_swiglu_of_halves, swiglu_of_parts])
+def test_gates_have_exact_first_and_second_derivatives(form: object) -> None:
+    assert torch.autograd.gradcheck(form, normal(2, 3, 4)) and torch.autograd.gradgradcheck(form, normal(2, 3, 4))
 
 
-@pytest.mark.parametrize(
-    "form",
-    [
-        lambda x: fused_rms_norm(x, x.new_ones(4), 0.1),
-        lambda x: fused_unscaled_rms_norm(x, 0.1, x.dtype),
-        lambda x: fused_swiglu(x).repeat(1, 2),
-    ],
-)
-def test_double_backward_of_fused_ops_raises_an_error(form: object) -> None:
-    x = normal(2, 4)
-    with pytest.raises(RuntimeError, match=r"double backward.*attention=reference and loss=plain"):
-        torch.autograd.grad((form(x) + x).square().sum(), x, create_graph=True)
-
-
-@pytest.mark.parametrize("attention", ["auto", "reference"])
-def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) -> None:
-    cpu = torch.device("cpu")
-    backend = backends.build_backend(attention, device=cpu, dtype=torch.float32, head_size=4)
-    norm = RMSNorm(512, lambda size: torch.nn.Parameter(torch.ones(size)), eps=1e-5, normalize=backend.normalize)
+def test_norm_statistics_of_half_precision_inputs_are_float32() -> None:
+    norm = llama.RMSNorm(512, eps=1e-5)
     x = (normal(2, 512).detach() * 300).bfloat16()
     exact = x.double() / (x.double().square().mean(-1, keepdim=True) + 1e-5).sqrt()
     assert norm(x).dtype == torch.float32
@@ -88,20 +84,18 @@ def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) ->
 def test_epsilon_is_inside_the_square_root() -> None:
     x, scale = torch.full((1, 4), 1e-3, dtype=torch.float64), torch.ones(4, dtype=torch.float64)
     expected = torch.full((1, 4), 1e-3 / (1e-6 + 3e-6) ** 0.5, dtype=torch.float64)
-    for form in (backends.rms_norm, fused_rms_norm, unit_and_scale):
+    for form in (rms_norm, fused_rms_norm, unit_and_scale):
         torch.testing.assert_close(form(x, scale, 3e-6), expected, rtol=1e-12, atol=0)
 
 
-def test_folded_scales_are_as_accurate_in_bfloat16_as_unfolded_scales(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folded_scales_are_as_accurate_in_bfloat16_as_unfolded_scales() -> None:
     """Compare gradients with float64. The GPU backend runs on CPU here, possibly with emulated bfloat16."""
     config = llama_config(context_length=64, hidden_size=64, intermediate_size=160, num_layers=3, init_std=0.1)
     tokens = torch.randint(0, 17, (8, 65), generator=torch.Generator().manual_seed(1))
-    build_forms = backends.build_backend
 
     def gradients(device: str, dtype: torch.dtype, *, autocast: bool) -> dict[str, torch.Tensor]:
-        backend = build_forms("auto", device=torch.device(device), dtype=dtype, head_size=32)
-        monkeypatch.setattr(llama, "build_backend", lambda *_, **__: backend)
         model = llama.build_model(config, seed=1, device="cpu", dtype=dtype, attention="auto", loss="plain")
+        model.fast_path = FusedLlama(backends.CPU_BACKEND if device == "cpu" else backends.GPU_BACKEND)
         for p in model.parameters():
             p.data *= torch.linspace(0.5, 1.5, p.shape[-1]) if p.dim() == 1 else 1
         with torch.autocast("cpu", torch.bfloat16, enabled=autocast):

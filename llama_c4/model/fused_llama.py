@@ -1,0 +1,198 @@
+"""Llama's fast path: the function of `llama.Llama.hidden`, computed from the weights with fused operations.
+
+Queries, keys and values come from one matmul, RoPE is one complex multiplication, and norms and SwiGLU use the kernels
+of a `Backend`. Each block prepares its own weights, so its gradients are complete as soon as backward has passed it.
+Blocks are not called as modules, so `FusedLlama.supports` must hold for every forward pass that uses this path.
+
+Notation: T sequence length, C hidden size, H heads, K head size. Weights and activations may
+have a leading worker axis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.model import llama
+from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND, Backend
+from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_function, is_original_method
+from llama_c4.model.llama import Attention, Block, Llama, RMSNorm, RotaryTable, SwiGLU
+from llama_c4.model.ops.attention_masks import Mask
+from llama_c4.model.ops.linear import linear
+from llama_c4.model.rope import apply_interleaved_rope, interleave_halves
+from llama_c4.model.worker_axis import WORKER_CLASSES
+
+SUBMODULES: Mapping[type[nn.Module], Mapping[str, type[nn.Module]]] = {
+    Llama: {"embedding": nn.Embedding, "layers": nn.ModuleList, "norm": RMSNorm, "rotary": RotaryTable},
+    Block: {"attention_norm": RMSNorm, "attention": Attention, "ffn_norm": RMSNorm, "ffn": SwiGLU},
+    Attention: dict.fromkeys(("wq", "wk", "wv", "wo"), nn.Linear),
+    SwiGLU: dict.fromkeys(("w_gate", "w_up", "w_down"), nn.Linear),
+}
+"""The structure that the fast path implements. A model with any other submodule runs its ordinary modules."""
+
+
+@dataclass(frozen=True)
+class FusedLlama:
+    """The `FastPath` of a Llama.
+
+    Attributes:
+        backend: The kernels. None chooses them by the device of each input.
+    """
+
+    backend: Backend | None = None
+
+    @classmethod
+    def for_attention(cls, attention: str) -> FusedLlama:
+        """Build the fast path for a value of `runtime.attention`. Reference attention implies reference kernels."""
+        return cls(REFERENCE_BACKEND if attention == "reference" else None)
+
+    def supports(self, model: Llama) -> bool:
+        """Check that calling the model's modules would compute the same function, and would have no other effect."""
+        return (
+            not has_hooks(model)
+            and is_original_method(model, "hidden", Llama)
+            and is_original_function(llama.apply_rope, llama.__name__, "apply_rope")
+            and _has_original_submodules(model, SUBMODULES[Llama])
+        )
+
+    def get_backend(self, device: torch.device) -> Backend:
+        """Return the kernels for inputs on `device`."""
+        return self.backend or (CPU_BACKEND if device.type == "cpu" else GPU_BACKEND)
+
+    def hidden(self, model: Llama, tokens: Tensor) -> Tensor:
+        """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
+        backend, rope, masks = (
+            self.get_backend(tokens.device),
+            model.rotary(tokens.shape[-1]),
+            model.build_masks(tokens),
+        )
+        x = model.embedding(tokens)
+        for i, block in enumerate(get_blocks(model)):
+            # Read the weights now: `functional_call` may have swapped them back when checkpointing recomputes a block.
+            apply = partial(apply_block, block, BlockWeights.read(block), backend)
+            x = model.maybe_checkpoint(apply, x, rope, masks[i % len(masks)])
+        return backend.normalize_final(x, model.norm.weight, model.norm.eps)
+
+
+def get_blocks(model: Llama) -> list[Block]:
+    """Return the blocks of a model that `FusedLlama` supports."""
+    return cast("list[Block]", list(model.layers))
+
+
+def _has_original_submodules(module: nn.Module, classes: Mapping[str, type[nn.Module]]) -> bool:
+    children: dict[str, Any] = module._modules
+    return children.keys() == classes.keys() and all(_is_original(children[name], classes[name]) for name in classes)
+
+
+def _is_original(module: nn.Module, expected: type[nn.Module]) -> bool:
+    """Check a module and its submodules for their classes, their `forward` methods and their parameters."""
+    cls = type(module)
+    if cls is not expected and cls is not WORKER_CLASSES.get(expected):
+        return False
+    if cls is nn.ModuleList:
+        return _has_original_submodules(module, dict.fromkeys(module._modules, Block))
+    if not calls_original_forward(module, cls):
+        return False
+    # Tensor subclasses, such as quantized weights, may implement F.linear but not the operations that fuse weights.
+    return _has_original_submodules(module, SUBMODULES.get(expected, {})) and all(
+        p is None or (name == "weight" and type(p) in (nn.Parameter, Tensor) and p.dtype.itemsize >= 4)
+        for name, p in module._parameters.items()
+    )
+
+
+class BlockWeights(NamedTuple):
+    """The parameters of one block."""
+
+    attention_scale: Tensor
+    wq: Tensor
+    wk: Tensor
+    wv: Tensor
+    wo: Tensor
+    ffn_scale: Tensor
+    w_gate: Tensor
+    w_up: Tensor
+    w_down: Tensor
+
+    @classmethod
+    def read(cls, block: Block) -> BlockWeights:
+        """Collect a block's parameters, without copying them."""
+        attention, ffn = block.attention, block.ffn
+        modules = (block.attention_norm, attention.wq, attention.wk, attention.wv, attention.wo)
+        return cls(*(module.weight for module in (*modules, block.ffn_norm, ffn.w_gate, ffn.w_up, ffn.w_down)))
+
+
+class KVCache:
+    """KV cache of one block, for generation.
+
+    Attributes:
+        qkv_weight: The block's fused projection, which is prepared only for the first token.
+    """
+
+    def __init__(self, length: int) -> None:
+        self._length, self._end = length, 0
+        self._buffers: tuple[Tensor, Tensor] | None = None
+        self.qkv_weight: Tensor | None = None
+
+    def extend(self, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
+        """Append keys and values [..., H, T, K], and return the keys and values of all positions so far."""
+        if self._buffers is None:
+            shape = (*k.shape[:-2], self._length, k.shape[-1])
+            self._buffers = k.new_empty(shape), v.new_empty(shape)
+        start, self._end = self._end, self._end + k.shape[-2]
+        for buffer, values in zip(self._buffers, (k, v), strict=True):
+            buffer[..., start : self._end, :] = values
+        return self._buffers[0][..., : self._end, :], self._buffers[1][..., : self._end, :]
+
+
+def apply_block(
+    block: Block,
+    weights: BlockWeights,
+    backend: Backend,
+    x: Tensor,
+    rope: Tensor,
+    mask: Mask,
+    cache: KVCache | None = None,
+) -> Tensor:
+    """Compute `Block.forward` for x [..., T, C].
+
+    Args:
+        cache: KV cache of the preceding positions. It is extended with these positions.
+    """
+    attention = block.attention
+    qkv_weight = None if cache is None else cache.qkv_weight
+    if qkv_weight is None:
+        wq, wk = (interleave_halves(weight, attention.head_size) for weight in (weights.wq, weights.wk))
+        qkv_weight = backend.fold(torch.cat((wq, wk, weights.wv), dim=-2), weights.attention_scale)
+    # On CPU, one matmul is about 20% faster than three.
+    q, k, v = _split_heads(
+        linear(backend.normalize(x, weights.attention_scale, block.attention_norm.eps), qkv_weight),
+        rope,
+        attention.head_size,
+    )
+    if cache is not None:
+        cache.qkv_weight = qkv_weight
+        k, v = cache.extend(k, v)
+    x = x + linear(attention.attend(q, k, v, mask).transpose(-3, -2).flatten(-2), weights.wo)
+    del q, k, v  # lowers the peak memory of evaluation
+    w_gate, w_up = (backend.fold(weight, weights.ffn_scale) for weight in (weights.w_gate, weights.w_up))
+    gated = backend.gate(backend.normalize(x, weights.ffn_scale, block.ffn_norm.eps), w_gate, w_up)
+    return x + linear(gated, weights.w_down)
+
+
+def _split_heads(qkv: Tensor, rope: Tensor, head_size: int) -> tuple[Tensor, ...]:
+    """Split the fused projection [..., T, 3C] into rotated queries, rotated keys and values, each [..., H, T, K]."""
+    qkv = qkv.unflatten(-1, (-1, head_size))  # [..., T, 3H, K]
+    if torch.compiler.is_compiling():
+        q, k, v = qkv.chunk(3, dim=-2)
+        q, k = (apply_interleaved_rope(heads.to(rope.dtype), rope).to(v.dtype) for heads in (q, k))
+        v = v.clone()  # a view would keep all of qkv alive for backward
+    else:
+        num_heads = qkv.shape[-2] // 3
+        qk, v = qkv.split((2 * num_heads, num_heads), dim=-2)
+        q, k = apply_interleaved_rope(qk.to(rope.dtype), rope).to(v.dtype).chunk(2, dim=-2)
+    return tuple(heads.transpose(-3, -2) for heads in (q, k, v))

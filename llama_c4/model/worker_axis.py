@@ -1,0 +1,72 @@
+"""The worker axis: N independent Llamas of the same shape in one model, for simulated decentralized training.
+
+Every parameter gains a leading axis N, tokens are [N, B, T], and index i along that axis belongs to worker i. The state
+dict keeps its keys. The modules below also accept weights without the axis, as in `Arena.worker_models`.
+
+Notation: N workers, B micro-batch size, T sequence length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.model.llama import Llama, RMSNorm, init_weights
+from llama_c4.model.ops.fused import rms_norm
+from llama_c4.model.ops.linear import linear
+
+
+class WorkerLinear(nn.Linear):
+    """Applies worker i's matrix to x[i]."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return linear(x, self.weight)
+
+
+class WorkerRMSNorm(RMSNorm):
+    """Applies worker i's scale to x[i]."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        normalized = rms_norm(x.to(torch.promote_types(x.dtype, torch.float32)), self.weight, self.eps)
+        return normalized.to(torch.promote_types(x.dtype, self.weight.dtype))
+
+
+class WorkerEmbedding(nn.Embedding):
+    """Looks up tokens[i] in worker i's table."""
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        if self.weight.dim() == 2:
+            return super().forward(tokens)
+        # In the workers' flat buffer (`model.arena`), the tables are not adjacent, so F.embedding cannot use them.
+        worker = torch.arange(len(self.weight), device=tokens.device)
+        return self.weight[worker.view(-1, *(1,) * (tokens.dim() - 1)), tokens]
+
+
+WORKER_CLASSES: dict[type[nn.Module], type[nn.Module]] = {
+    nn.Linear: WorkerLinear,
+    RMSNorm: WorkerRMSNorm,
+    nn.Embedding: WorkerEmbedding,
+}
+"""Maps each module class that has parameters to its equivalent with a worker axis."""
+
+
+@torch.no_grad()
+def add_worker_axis(model: Llama, seeds: Sequence[int]) -> None:
+    """Convert a model that was initialized from `seeds[0]` in place to one worker per seed.
+
+    Each worker starts from the same weights as a single model with its seed.
+    """
+    stacked = {
+        module: p.new_empty(len(seeds), *p.shape) for module in model.modules() for p in module.parameters(False)
+    }
+    for worker, seed in enumerate(seeds):
+        if worker and seed != seeds[worker - 1]:
+            init_weights(model, seed)
+        for module, weights in stacked.items():
+            weights[worker] = module.get_parameter("weight")
+    for module, weights in stacked.items():
+        module.__class__ = WORKER_CLASSES[type(module)]
+        module.weight = nn.Parameter(weights)
+    model.num_workers = len(seeds)
