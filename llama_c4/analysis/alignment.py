@@ -147,7 +147,7 @@ class AlignmentStudy:
 
     def _build_noise_directions(self, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
         """Compute g_k - ḡ for the sampled batches in one gradient pass over the epoch."""
-        dtype = self._model.output_head.dtype
+        dtype = self._model.dtype
         total, num_targets, sampled = None, 0, dict[int, Tensor]()
         for index in range(self._epoch.num_batches):
             gradient, batch_targets = self._gradient_sum(self._epoch.batch(index, self._batch_size))

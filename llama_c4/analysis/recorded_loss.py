@@ -13,7 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-import torch
 
 from llama_c4.config.schema import EvaluationConfig, FullBatchConfig, RunConfig
 from llama_c4.data.cache import TokenCache
@@ -21,8 +20,11 @@ from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.evaluation.validator import Validator
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.results.run_summary import read_run
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.trainer.micro_batch_records import read_micro_batches
+from llama_c4.trainer.model_state import seed_micro_batch
 from llama_c4.trainer.reproducibility import MAX_DRIFT, select_evenly_spaced
 
 LossComparison = tuple[str, float, float]
@@ -61,7 +63,6 @@ def check_recorded_loss(
     )
 
 
-@torch.no_grad()
 def _recompute_micro_batch_loss(
     run_dir: Path,
     update: int,
@@ -76,14 +77,14 @@ def _recompute_micro_batch_loss(
         return None
     micro_batch_size, context_length = config.training.micro_batch_size, config.model.context_length
     indices = select_evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
-    loss_sums = []
+    loss_sums, next_update = [], build_run_plan(config).update(update)
     for index in indices:
         sequence_indices = np.arange(
             index * micro_batch_size, min((index + 1) * micro_batch_size, fixed_tokens // context_length)
         )
         batch = read_blocks(cache.train, sequence_indices, context_length=context_length, device=runtime.device)
-        with runtime.autocast():
-            loss_sums.append(float(model.loss_sum(batch.tokens, batch.targets)))
+        with preserve_state(model), seed_micro_batch(model, next_update, index), runtime.autocast():
+            loss_sums.append(float(model.train().loss_sum(batch.tokens, batch.targets)))
     num_targets = int(rows["num_targets"][indices].sum())
     recomputed, recorded = (math.fsum(sums) / num_targets for sums in (loss_sums, rows["loss_sum"][indices]))
     return f"{len(indices)} micro-batches of the fixed set", recomputed, recorded

@@ -40,6 +40,7 @@ from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.stored_model import resolve_stored_model
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
@@ -48,7 +49,13 @@ logger = get_logger(__name__)
 
 
 def run_analysis(
-    path: Path, settings: AnalysisConfig, overrides: list[str], *, at: UpdateSelection, worker: int | None
+    path: Path,
+    settings: AnalysisConfig,
+    overrides: list[str],
+    *,
+    at: UpdateSelection,
+    worker: int | None,
+    trust_code: bool = False,
 ) -> int:
     """Analyze checkpoints, print the results and save them in the run folder.
 
@@ -61,6 +68,7 @@ def run_analysis(
         at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
         worker: In simulated decentralized training, the index of the model replica to analyze. None selects the
             workers' mean, or the only model of an ordinary run.
+        trust_code: Build a custom model from the run folder's copy of its code; see `resolve_stored_model`.
 
     Returns:
         0, even if other processes are still working.
@@ -72,7 +80,7 @@ def run_analysis(
     """
     with exit_on_stop_signal():
         for checkpoint in select_checkpoints(path, at):
-            analysis = open_analysis(checkpoint, settings, overrides, worker)
+            analysis = open_analysis(checkpoint, settings, overrides, worker, trust_code=trust_code)
             print(analysis.heading, flush=True)
             if loss_check := analysis.check_recorded_loss():
                 print(loss_check, flush=True)
@@ -128,11 +136,12 @@ def open_analysis(
     worker: int | None,
     *,
     local_overrides: Sequence[str] = (),
+    trust_code: bool = False,
 ) -> Analysis:
     """Load a checkpoint and build its studies.
 
-    `path`, `settings`, `overrides` and `worker` are as in `run_analysis`. `local_overrides` are extra overrides that
-    apply only on this machine, when it plans work that will run on a cluster.
+    `path`, `settings`, `overrides`, `worker` and `trust_code` are as in `run_analysis`. `local_overrides` are extra
+    overrides that apply only on this machine, when it plans work that will run on a cluster.
 
     Raises:
         UserError: See `run_analysis`.
@@ -151,8 +160,9 @@ def open_analysis(
         precision="float32" if training_runtime.precision == "bfloat16" else training_runtime.precision,
     )
     cache = open_trained_cache(config, header.cache_identity, checkpoint=stored.path)
-    model = build_run_model(config, training_runtime)  # an explicitly selected attention kernel may require bfloat16
-    model.load_state_dict(dict(analyzed.weights))
+    model_config = resolve_stored_model(config, stored.path, overrides, trust_code=trust_code)
+    model = build_run_model(model_config, training_runtime)  # a selected attention kernel may require bfloat16
+    model.eval().load_state_dict(dict(analyzed.weights))
     inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker)
 
     def check_loss() -> str | None:
@@ -219,18 +229,15 @@ def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
             f"analysis.measures=line needs update {next_update}, which follows the checkpoint. Choose an earlier "
             f"checkpoint with --at, or remove line from analysis.measures. Cause: {error}"
         ) from error
-    if missing := analyzed.weights.keys() - step.keys():
+    layout = FlatLayout.from_model(inputs.model)
+    if missing := layout.slices.keys() - step.keys():
         logger.info(
             f"the saved update {next_update} does not include {', '.join(sorted(missing))}; the line probe keeps "
             "these tensors fixed"
         )
-    full_step = {
-        name: step.get(name, torch.zeros(())).double().expand_as(weight) for name, weight in analyzed.weights.items()
-    }
-    weight_delta = FlatLayout.from_model(inputs.model).flatten(full_step)
-    return [
-        LineStudy(inputs.model, _build_probe_set(inputs), weight_delta.to(inputs.model.output_head), _build_progress())
-    ]
+    full_step = [step.get(name, torch.zeros(())).double().expand_as(analyzed.weights[name]) for name in layout.slices]
+    weight_delta = layout.flatten(full_step).to(inputs.model.device, inputs.model.dtype)
+    return [LineStudy(inputs.model, _build_probe_set(inputs), weight_delta, _build_progress())]
 
 
 def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:

@@ -28,6 +28,7 @@ def shares(
     at: UpdateSelection,
     worker: int | None,
     local_overrides: Sequence[str],
+    trust_code: bool = False,
 ) -> Iterator[tuple[Path, dict[str, Any], list[dict[str, str]]]]:
     """Load and validate each checkpoint, and list its work units.
 
@@ -37,13 +38,16 @@ def shares(
         The checkpoint path, the arguments of `state_result`, and the additional `measure_part` arguments for each part.
     """
     for checkpoint in select_checkpoints(path, at):
-        analysis = open_analysis(checkpoint, settings, overrides, worker, local_overrides=local_overrides)
+        analysis = open_analysis(
+            checkpoint, settings, overrides, worker, local_overrides=local_overrides, trust_code=trust_code
+        )
         make_result_folder(analysis.folder)
         arguments = {
             "state": str(analysis.checkpoint),
             "settings": asdict(cast("Any", settings)),
             "overrides": overrides,
             "worker": worker,
+            **({"trust_code": True} if trust_code else {}),
         }
         yield (
             analysis.checkpoint,
@@ -83,6 +87,6 @@ def state_result(**of_state: Any) -> str:
 
 
 def _open_from_arguments(
-    *, state: str, settings: Mapping[str, Any], overrides: list[str], worker: int | None
+    *, state: str, settings: Mapping[str, Any], overrides: list[str], worker: int | None, trust_code: bool = False
 ) -> Analysis:
-    return open_analysis(Path(state), ANALYSIS_GROUP.restore(settings), overrides, worker)
+    return open_analysis(Path(state), ANALYSIS_GROUP.restore(settings), overrides, worker, trust_code=trust_code)

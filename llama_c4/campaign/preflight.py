@@ -18,7 +18,7 @@ from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.legacy_presets import apply_legacy_presets
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.sweep import Job, merge_job_errors
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.settings.launcher_config import parse_key
@@ -50,9 +50,11 @@ from llama_c4.profiling.records import (
 from llama_c4.profiling.tuner import run_candidate
 from llama_c4.run.build import check_tuning, describe_tuning_setup, set_up_run
 from llama_c4.run.data_checks import is_done, is_finished
-from llama_c4.run.estimate import build_run_plan, check_optimizer, estimate_run_memory
+from llama_c4.run.estimate import build_run_plan, check_user_code, estimate_run_memory
+from llama_c4.run.hydra.job import scratch_job
 from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
-from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.run.model_checks import check_custom_model
+from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 
 logger = get_logger(__name__)
 
@@ -183,7 +185,7 @@ def _plan_run(overrides: Sequence[str]) -> Workload:
     check_single_run(overrides)
     config = apply_legacy_presets(compose_config(overrides), overrides)
     build_run_plan(config)
-    check_optimizer(config.optim)
+    check_user_code(config)
     job = Job(0, tuple(overrides), "run", config)
     return Workload(runs={"run": [job]}, num_jobs={"run": 1}, outputs=Path(config.run.output_dir))
 
@@ -289,12 +291,23 @@ def _build_startup_check(workload: Workload) -> RunCheck:
             config, runtime = set_up_run(config)
         except ConfigError as error:
             return [*errors, *error.messages]
+        memory_errors = _collect_errors(lambda: check_memory(config, runtime))
         return [
             *errors,
             *_collect_errors(lambda: check_tuning(config, runtime)),
-            *_collect_errors(lambda: check_memory(config, runtime)),
+            *(memory_errors or _collect_errors(lambda: check_model(config, runtime))),
         ]
 
+    def check_model(config: RunConfig, runtime: Runtime) -> None:
+        if isinstance(config.model, CustomModelConfig):
+            with scratch_job():
+                notes = check_custom_model(config, replace(runtime, notes=())).notes
+            for note in notes:
+                if note not in logged_notes:
+                    logged_notes.add(note)
+                    logger.info(note)
+
+    logged_notes: set[str] = set()
     return check_run
 
 

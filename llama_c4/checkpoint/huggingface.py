@@ -19,7 +19,7 @@ from torch import Tensor
 from llama_c4.checkpoint.huggingface_config import build_hf_config, list_unsupported_settings
 from llama_c4.checkpoint.paths import CONFIG_FILE
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
 from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, parse
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.runtime.atomic_io import atomic_folder, format_strict_json, sync_file
@@ -100,10 +100,11 @@ def export_safetensors(state_dict: Mapping[str, Tensor], folder: Path, *, files:
         CheckpointError: The folder exists.
         TrainingError: The folder cannot be written.
     """
-    tensors = {name: tensor.contiguous() for name, tensor in state_dict.items()}
+    tensors = {name: tensor.contiguous().clone() for name, tensor in state_dict.items()}  # tied tensors share memory
     with _create_export_folder(folder) as temp_folder:
         save_file(tensors, temp_folder / WEIGHTS_FILE, metadata={"format": "pt"})
         for name, content in files.items():
+            (temp_folder / name).parent.mkdir(parents=True, exist_ok=True)
             (temp_folder / name).write_bytes(content)
 
 
@@ -112,7 +113,7 @@ def _create_export_folder(folder: Path) -> Iterator[Path]:
     try:
         with atomic_folder(folder) as temp_folder:
             yield temp_folder
-            for file in temp_folder.iterdir():
+            for file in filter(Path.is_file, temp_folder.rglob("*")):
                 sync_file(file)
     except FileExistsError as error:
         raise CheckpointError(f"{folder}: already exists and will not be overwritten; choose another folder") from error
@@ -131,6 +132,8 @@ def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
         state_dict = load_file(file)
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file} cannot be read as safetensors ({error})") from error
+    if isinstance(config, CustomModelConfig):  # only the model's code knows its tensors
+        return state_dict
     names = (
         dict.fromkeys(parameter_shapes(config), "") if isinstance(config, SpeedrunConfig) else map_to_hf_names(config)
     )
@@ -150,7 +153,7 @@ def map_to_hf_names(config: LlamaConfig) -> dict[str, str]:
     return {**EMBEDDING_NAME, **layers, **NORM_NAME}
 
 
-def _get_expected_shape(name: str, config: ModelConfig) -> tuple[int, ...]:
+def _get_expected_shape(name: str, config: LlamaConfig | SpeedrunConfig) -> tuple[int, ...]:
     if isinstance(config, SpeedrunConfig):
         return parameter_shapes(config)[name]
     hidden, intermediate = config.hidden_size, config.intermediate_size
@@ -164,7 +167,7 @@ def _get_expected_shape(name: str, config: ModelConfig) -> tuple[int, ...]:
 
 
 def _check_state_dict(
-    state_dict: Mapping[str, Tensor], config: ModelConfig, names: dict[str, str], *, source: str
+    state_dict: Mapping[str, Tensor], config: LlamaConfig | SpeedrunConfig, names: dict[str, str], *, source: str
 ) -> None:
     missing, unexpected = sorted(set(names) - set(state_dict)), sorted(set(state_dict) - set(names))
     if missing or unexpected:

@@ -90,13 +90,14 @@ def _export_weights(
     path = resolve_checkpoint(resolve_weights_path(path, rebuild=update), worker)
     with fast_torch_import():
         from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors
-        from llama_c4.checkpoint.paths import CONFIG_FILE
+        from llama_c4.checkpoint.paths import CONFIG_FILE, find_run_folder
         from llama_c4.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config
         from llama_c4.config.schema import LlamaConfig, MarkovConfig
         from llama_c4.config.workers import check_model_selection
         from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
+        from llama_c4.runtime.user_code.record import read_code_files
 
     if update is None:
         checkpoint = load_weights(path)
@@ -115,6 +116,7 @@ def _export_weights(
         files = {CONFIG_FILE: checkpoint.header.config.encode()} | (
             serialize_tokenizer(saved_tokenizer) if saved_tokenizer else {}
         )
+        files |= read_code_files(find_run_folder(checkpoint.path) or checkpoint.path.parent)
         export_safetensors(checkpoint.select(worker), destination, files=files)
     else:
         if saved_tokenizer and saved_tokenizer.is_whole is False:  # its added tokens were not used

@@ -26,7 +26,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from llama_c4.config.architecture import get_document_token
 from llama_c4.config.errors import DataError, TrainingError
-from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
 from llama_c4.data.cache import TokenCache, compute_manifest_identity
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
 
@@ -61,7 +61,7 @@ class FixedSetSpec:
             num_rows=fixed_tokens // model.context_length,
             context_length=model.context_length,
             document_end=model.document_end if isinstance(model, LlamaConfig) else None,
-            segment_cap=model.segment_cap,
+            segment_cap=None if isinstance(model, CustomModelConfig) else model.segment_cap,
             document_begin=model.document_begin if isinstance(model, SpeedrunConfig) else None,
         )
 
@@ -209,7 +209,7 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
             if not np.array_equal(ends[row][ends[row] < length], expected_ends[:-1]):
                 raise DataError(
                     f"{folder / SEGMENT_ENDS_FILE}: the segments of row {row} do not match model.name={model.name} "
-                    f"with model.segment_cap={model.segment_cap} and document token {get_document_token(model)}. "
+                    f"with model.segment_cap={spec.segment_cap} and document token {get_document_token(model)}. "
                     "Use the model that the set was built for, or delete this file."
                 )
 

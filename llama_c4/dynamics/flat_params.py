@@ -1,7 +1,7 @@
 """Flat parameter vectors, partitions of the parameters into blocks, and float64 inner products.
 
-A flat vector [D] concatenates a model's tensors in `named_parameters` order without padding. A tied embedding appears
-once. A partition groups the tensors into named blocks.
+A flat vector [D] concatenates a model's trainable tensors in `named_parameters` order without padding. A tied embedding
+appears once. A partition groups the tensors into named blocks.
 
 Notation: D = number of parameters.
 """
@@ -48,8 +48,8 @@ class FlatLayout:
 
     @classmethod
     def from_model(cls, model: nn.Module) -> FlatLayout:
-        """Lay out the parameters of a model."""
-        return cls.from_shapes({name: p.shape for name, p in model.named_parameters()})
+        """Lay out the trainable parameters of a model."""
+        return cls.from_shapes({name: p.shape for name, p in model.named_parameters() if p.requires_grad})
 
     def view(self, vector: Tensor, name: str) -> Tensor:
         """Return a view of one tensor in a flat vector [D]."""
@@ -77,7 +77,7 @@ class FlatLayout:
         shapes = [tuple(t.shape) for t in tensors]
         if shapes != [tensor_slice.shape for tensor_slice in self.slices.values()]:
             raise ValueError(f"tensor shapes {shapes} do not match the layout")
-        return torch.cat([t.detach().reshape(-1) for t in tensors])
+        return torch.cat([t.detach().to_dense().reshape(-1) for t in tensors])
 
     def masked(self, vector: Tensor, names: Sequence[str]) -> Tensor:
         """Return a copy of a flat vector [D] that is zero outside the named tensors."""
@@ -93,13 +93,18 @@ def by_tensor(layout: FlatLayout) -> Partition:
 
 
 def by_layer(layout: FlatLayout) -> Partition:
-    """Partition the parameters by layer (`layers.3`). Other tensors are grouped by their first name component."""
-    return _group_tensors(layout, lambda parts: ".".join(parts[: 2 if parts[0] == "layers" else 1]))
+    """Partition the parameters by layer (`layers.3`). Other tensors are grouped by their module."""
+    return _group_tensors(layout, lambda parts: ".".join(parts[: _find_layer_end(parts) or max(1, len(parts) - 1)]))
 
 
 def by_kind(layout: FlatLayout) -> Partition:
     """Partition the parameters by their role across layers (`attention.wq.weight`)."""
-    return _group_tensors(layout, lambda parts: ".".join(parts[2 if parts[0] == "layers" else 0 :]))
+    return _group_tensors(layout, lambda parts: ".".join(parts[_find_layer_end(parts) :] or parts[:-1] or parts))
+
+
+def _find_layer_end(parts: list[str]) -> int:
+    """Count the name components up to the first index, which `nn.ModuleList` gives its layers; 0 if there is none."""
+    return next((position for position, part in enumerate(parts, start=1) if part.isdigit()), 0)
 
 
 def _group_tensors(layout: FlatLayout, get_block_name: Callable[[list[str]], str]) -> Partition:

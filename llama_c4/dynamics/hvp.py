@@ -87,6 +87,7 @@ class DoubleBackward:
         if not differentiable:
             return tuple(torch.zeros_like(p) for p in self._objective.parameters)
         outputs, directions = zip(*differentiable, strict=True)
-        return torch.autograd.grad(
+        hvps = torch.autograd.grad(
             outputs, self._objective.parameters, directions, retain_graph=retain_graph, materialize_grads=True
         )
+        return tuple(hvp.to_dense() for hvp in hvps)

@@ -131,14 +131,14 @@ class Objective:
 
     Attributes:
         layout: Flat layout of the model's parameters.
-        parameters: The model's parameters (not copies), in layout order.
+        parameters: The model's trainable parameters (not copies), in layout order.
 
     Raises:
         ValueError: The model has no parameters, or they have mixed dtypes.
     """
 
     def __init__(self, model: LossModel, probe_set: ProbeSet) -> None:
-        named_parameters = dict(model.named_parameters())
+        named_parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
         if len({p.dtype for p in named_parameters.values()}) != 1:
             raise ValueError("expected a model with at least one parameter and a single parameter dtype")
         self.model, self.probe_set = model, probe_set
@@ -179,7 +179,8 @@ class Objective:
         """Compute the gradient of one batch's *summed* loss for each parameter."""
         with torch.enable_grad():
             loss = self.model.loss_sum(batch.tokens, batch.targets)
-            return torch.autograd.grad(loss, self.parameters, create_graph=create_graph, materialize_grads=True)
+            gradients = torch.autograd.grad(loss, self.parameters, create_graph=create_graph, materialize_grads=True)
+            return tuple(g.to_dense() for g in gradients)
 
     def zeros(self, dtype: torch.dtype = torch.float64) -> Tensor:
         """Allocate a zero accumulator, [D]."""

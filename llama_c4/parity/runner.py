@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -10,7 +11,7 @@ from typing import Literal
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.config.schema import RunConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, RunConfig
 from llama_c4.parity.cases import (
     CASES,
     NUM_SEQUENCES,
@@ -104,10 +105,15 @@ class _CaseTracer:
     def __init__(self, overrides: Sequence[str]) -> None:
         self._overrides = overrides
         user_overrides = [
-            *([] if any(override.startswith("model=") for override in overrides) else ["model=tiny"]),
+            *([] if any(re.match(r"\+*model(\._target_)?=", override) for override in overrides) else ["model=tiny"]),
             *overrides,
         ]
-        batch_tokens = NUM_SEQUENCES * compose_config(user_overrides).model.context_length
+        if isinstance(model := compose_config(user_overrides).model, CustomModelConfig):
+            raise ConfigError(
+                f"model._target_={model.class_path}: parity compares the implementations of the built-in models, and "
+                "a custom model has only one. Remove the model's settings."
+            )
+        batch_tokens = NUM_SEQUENCES * model.context_length
         budget = [f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={NUM_SEQUENCES}"]
         budget += [f"training.total_updates={NUM_UPDATES}", f"training.epoch_updates={NUM_UPDATES}"]
         defaults = ["data=markov", "lr_schedule=constant", "lr_schedule.warmup_steps=1", "runtime.precision=float32"]
@@ -130,7 +136,7 @@ class _CaseTracer:
             compose_config([*model_overrides, "data=markov", *self._overrides, "runtime.compile=true"])
         )
         micro_batch_size = resolve_micro_batch_size(config)
-        has_fixed_depth = isinstance(config.model, SpeedrunConfig) or config.model.window_blocks is not None
+        has_fixed_depth = not isinstance(config.model, LlamaConfig) or config.model.window_blocks is not None
         return [
             *model_overrides,
             *([] if has_fixed_depth else ["model.num_layers=2"]),

@@ -153,7 +153,7 @@ def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: Training
     engine = build_engine(config, runtime, plan)
     if isinstance(engine, FullBatchEngine):
         first_batch = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
-        engine.calibrate(engine.compute_gradients(first_batch)[1])
+        engine.calibrate(engine.densify(engine.compute_gradients(first_batch)[1]))
     return engine
 
 

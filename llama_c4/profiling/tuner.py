@@ -23,7 +23,7 @@ from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.log import get_logger
 from llama_c4.profiling.interleave import median_ratio
@@ -322,6 +322,8 @@ def _save_best(
             f"because {batch_tokens:,} would take too long on this CPU"
         )
     print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
+    if isinstance(compose_config(overrides).model, CustomModelConfig):
+        print("a custom model is assumed to need 6 FLOPs per parameter and target; attention and sparsity are ignored")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
     path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
     print(f"best: {' '.join(format_overrides(best.settings))}; saved as {path}; to train with it:")

@@ -278,12 +278,13 @@ def build_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Eng
     if not isinstance(config.trainer, FullBatchConfig):
         engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
         return engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
+    trainable = [p for p in model.parameters() if p.requires_grad]
     num_micro_batches = -(-plan.batch_blocks // micro_batch_size)
     return (GraphedFullBatchEngine if runtime.cuda_graph else FullBatchEngine)(
         model,
         optimizer,
         runtime,
-        accumulator=ACCUMULATORS[config.trainer.accumulator](list(model.parameters()), num_micro_batches),
+        accumulator=ACCUMULATORS[config.trainer.accumulator](trainable, num_micro_batches),
         grad_clip=grad_clip,
         micro_batch_shape=shape,
         num_micro_batches=num_micro_batches,

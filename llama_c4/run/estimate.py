@@ -14,9 +14,9 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     CustomModelConfig,
     CustomOptimConfig,
+    CustomScheduleConfig,
     DataConfig,
     FullBatchConfig,
-    OptimConfig,
     RunConfig,
     TrainingConfig,
 )
@@ -77,11 +77,11 @@ def check_job(config: RunConfig) -> None:
     """Run the machine-independent checks for a job that will start later, possibly on another machine.
 
     Raises:
-        ConfigError: The plan or custom optimizer is invalid, or the runtime settings were tuned for a different model
+        ConfigError: The plan or a custom class is invalid, or the runtime settings were tuned for a different model
             shape or batch size.
     """
     build_run_plan(config)
-    check_optimizer(config.optim)
+    check_user_code(config)
     tuned, workload = config.runtime.tuned_for, describe_workload(config)
     if tuned is not None and f", {workload}, " not in tuned:
         raise ConfigError(
@@ -90,13 +90,19 @@ def check_job(config: RunConfig) -> None:
         )
 
 
-def check_optimizer(optim: OptimConfig) -> None:
-    """Import and validate the optimizer class if it is a custom one. Otherwise, do nothing and do not import torch.
+def check_user_code(config: RunConfig) -> None:
+    """Import and validate the custom optimizer, schedule, losses and callbacks. Without any, do not import torch.
 
     Raises:
-        ConfigError: The class cannot be imported or used.
+        ConfigError: A class cannot be imported or used.
     """
-    if isinstance(optim, CustomOptimConfig):
+    if config.aux_losses or config.callbacks or isinstance(config.lr_schedule, CustomScheduleConfig):
+        from llama_c4.run.extensions import check_extensions
+        from llama_c4.run.hydra.job import scratch_job
+
+        with scratch_job():
+            check_extensions(config)
+    if isinstance(optim := config.optim, CustomOptimConfig):
         from llama_c4.optim.build import load_custom_optimizer
         from llama_c4.run.hydra.job import scratch_job
 

@@ -31,14 +31,17 @@ def make_generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
 
 
 @contextmanager
-def fork_global_generators(seed: int, purpose: str, *counters: int, device: torch.device) -> Iterator[None]:
+def fork_global_generators(
+    seed: int, purpose: str, *counters: int, device: torch.device | None = None
+) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch for the block, as in `make_generator`, then restore them.
 
     Args:
-        device: Its generator is seeded in addition to the CPU's.
+        device: Its generator is seeded in addition to the CPU's. None selects the current GPU, if one is in use.
     """
     derived_seed = make_generator(seed, purpose, *counters).initial_seed()
     python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002 (for third-party code)
+    device = device or torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
     gpus = [device] if device.type == "cuda" else []
     with torch.random.fork_rng(devices=gpus):
         try:

@@ -15,7 +15,8 @@ losses of the completed micro-batches, and a digest of the weights at which they
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -24,10 +25,12 @@ from torch import Tensor, nn
 from llama_c4.checkpoint.format import CorruptCheckpointError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.torch_modes import preserve_buffers
 from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.gradient_accumulators import Accumulator
 from llama_c4.trainer.micro_batch_records import MicroBatchRecords
+from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
 from llama_c4.trainer.optimizer_step import SingleModelEngine, get_active_observer
 from llama_c4.training_plan import Update
 
@@ -42,6 +45,7 @@ class FullBatchEngine(SingleModelEngine):
 
     _num_dispatched: int | None  # micro-batches dispatched to all ranks in this update; None between updates
     _weights_digest: str | None
+    _is_used: list[bool]  # per trainable parameter: whether a micro-batch of this update has given it a gradient
 
     def __init__(
         self,
@@ -57,19 +61,31 @@ class FullBatchEngine(SingleModelEngine):
         """Set up the engine. See `SingleModelEngine` for the other arguments.
 
         Args:
-            accumulator: Sums the micro-batch gradients.
+            accumulator: Sums the micro-batch gradients of the trainable parameters.
             num_micro_batches: Number of micro-batches per update.
         """
         self._accumulator = accumulator
+        trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
+        self._names, self._parameters = list(trainable), list(trainable.values())
+        self._buffer_broadcast = BufferBroadcast(model, runtime.ranks)
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
-        self._parameters = list(model.parameters())
-        self._names = [name for name, _ in model.named_parameters()]
         self.micro_batches = MicroBatchRecords(num_micro_batches, device=runtime.device)
 
-    def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
-        """Return a micro-batch's loss sum and its gradients in parameter order, valid until the next call."""
+    def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
+        """Return a micro-batch's loss sum and gradients (None for unused parameters), valid until the next call."""
         loss_sum = self.compute_loss(batch)
-        return loss_sum.detach(), torch.autograd.grad(loss_sum, self._parameters)
+        return loss_sum.detach(), torch.autograd.grad(loss_sum, self._parameters, allow_unused=True)
+
+    def densify(self, gradients: Sequence[Tensor | None]) -> list[Tensor]:
+        """Replace missing gradients by zeros, and sparse gradients by dense gradients."""
+        pairs = zip(self._parameters, gradients, strict=True)
+        return [torch.zeros_like(p) if g is None else g.to_dense() for p, g in pairs]
+
+    @contextmanager
+    def rehearse(self, update: Update, index: int) -> Iterator[None]:
+        """Run the block with a micro-batch's random numbers, and undo its changes to the model's buffers."""
+        with seed_micro_batch(self._model, update, index), preserve_buffers(self._model):
+            yield
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
         """Set the fixed-point accumulator's scale from the first micro-batch's gradients, before the first update."""
@@ -87,6 +103,8 @@ class FullBatchEngine(SingleModelEngine):
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Add this rank's next micro-batch. The batch is empty if the set has no micro-batch left for this rank."""
         ranks, num_dispatched = self._runtime.ranks, self._num_dispatched or 0
+        if num_dispatched:
+            self._buffer_broadcast.synchronize()
         if len(batch.tokens):
             self.add(num_dispatched + ranks.rank, batch, update)
         self._begin_update()
@@ -105,7 +123,10 @@ class FullBatchEngine(SingleModelEngine):
             ValueError: The micro-batch was already added in this update.
         """
         self._begin_update()
-        loss_sum, gradients = self.compute_gradients(batch)
+        with seed_micro_batch(self._model, update, index):
+            loss_sum, raw_gradients = self.compute_gradients(batch)
+        gradients = self.densify(raw_gradients)
+        self._is_used = [is_used or g is not None for is_used, g in zip(self._is_used, raw_gradients, strict=True)]
         self.micro_batches.put(index, loss_sum, batch.num_targets)
         if (observer := get_active_observer(self.observer, update)) is not None:
             contiguous = [g.contiguous() for g in gradients]
@@ -115,11 +136,12 @@ class FullBatchEngine(SingleModelEngine):
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
         """All-reduce the gradient and loss sums, then take one optimizer step."""
         self._all_reduce()
+        self._buffer_broadcast.synchronize()
         num_missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
         if num_missing:
             raise RuntimeError(f"update {update.number} is missing {num_missing} micro-batches of the fixed set")
-        for p, g in zip(self._parameters, self._accumulator.finalize(), strict=True):
-            p.grad = g
+        for p, g, is_used in zip(self._parameters, self._accumulator.finalize(), self._is_used, strict=True):
+            p.grad = g if is_used else None  # the optimizer skips an unused parameter, as in a plain loop
         return self._optimizer_step(
             self.micro_batches.total_loss(), self.micro_batches.total_targets(), scalars, update
         )
@@ -132,12 +154,16 @@ class FullBatchEngine(SingleModelEngine):
         check_ranks_in_sync(ranks, self._num_dispatched or 0)
         self._accumulator.all_reduce(ranks)
         self.micro_batches.all_reduce(ranks)
+        num_users = torch.tensor(self._is_used, dtype=torch.int64)
+        ranks.all_reduce([num_users])
+        self._is_used = num_users.bool().tolist()
 
     def clear(self) -> None:
         """Reset the accumulated gradients for the next update."""
         self._optimizer.zero_grad(set_to_none=True)
         self._accumulator.clear()
         self._num_dispatched, self._weights_digest = None, None
+        self._is_used = [False] * len(self._parameters)
 
     @property
     def is_mid_update(self) -> bool:
@@ -146,7 +172,7 @@ class FullBatchEngine(SingleModelEngine):
 
     @property
     def parameter_names(self) -> Sequence[str]:
-        """Parameter names, in the order of the gradients."""
+        """Names of the trainable parameters, in the order of the gradients."""
         return self._names
 
     def state_dict(self) -> dict[str, Any]:
@@ -162,8 +188,10 @@ class FullBatchEngine(SingleModelEngine):
             if not self._runtime.ranks.is_rank_zero:
                 self._reset_sums()
             if self._weights_digest is None:  # the weights are constant within an update
-                self._weights_digest = compute_weights_digest(self._model.state_dict())
+                self._weights_digest = self._digest_parameters(self._model.state_dict())
             accumulated = {"gradients": self._accumulator.state_dict(), "weights_sha256": self._weights_digest}
+            if unused := [name for name, is_used in zip(self._names, self._is_used, strict=True) if not is_used]:
+                accumulated["unused"] = unused
         full_batch_state = {
             "calibration": self._accumulator.calibration,
             "micro_batches": self.micro_batches.state_dict(),
@@ -177,7 +205,7 @@ class FullBatchEngine(SingleModelEngine):
         if accumulated is not None:
             current, saved = self._accumulator.state_dict()["sums"], accumulated["gradients"]["sums"]
             check_tensors("accumulated gradient", _by_name(self._names, saved), _by_name(self._names, current))
-            if accumulated["weights_sha256"] != compute_weights_digest(state["model"]):
+            if accumulated["weights_sha256"] != self._digest_parameters(state["model"]):
                 raise CorruptCheckpointError(
                     "checkpoint is corrupt: its accumulated gradients do not belong to its weights"
                 )
@@ -187,8 +215,13 @@ class FullBatchEngine(SingleModelEngine):
         if accumulated is not None:
             self._accumulator.load_state_dict(accumulated["gradients"])
             self._num_dispatched, self._weights_digest = len(self.micro_batches.done), accumulated["weights_sha256"]
+            self._is_used = [name not in accumulated.get("unused", ()) for name in self._names]
             if not self._runtime.ranks.is_rank_zero:
                 self._reset_sums()
+
+    def _digest_parameters(self, state: dict[str, Tensor]) -> str:
+        """Compute the digest of a model state without its buffers, which may change within an update."""
+        return compute_weights_digest({name: state[name] for name in self._names if name in state})
 
     def _reset_sums(self) -> None:
         """Drop this rank's sums, which rank 0 now holds."""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
@@ -89,7 +90,7 @@ def check_reproducibility(
         return stream.batch(first_sequence, min(micro_batch_size, update.end_block - first_sequence))
 
     with treat_compiler_error_as_stop(stop_requested):
-        nondeterministic_names = find_nondeterministic_gradients(engine, load_micro_batch(0))
+        nondeterministic_names = find_nondeterministic_gradients(engine, load_micro_batch(0), update)
     if nondeterministic_names:
         problem = (
             f"computing the same gradient twice gives different results in {len(nondeterministic_names)} of "
@@ -115,11 +116,16 @@ def check_reproducibility(
     delete_micro_batches_after(run_dir, progress.update)
 
 
-def find_nondeterministic_gradients(engine: FullBatchEngine, batch: Batch) -> list[str]:
+def find_nondeterministic_gradients(engine: FullBatchEngine, batch: Batch, update: Update) -> list[str]:
     """Compute the gradient twice and return the names of the parameters whose gradients are not bitwise equal."""
-    first_gradients = [g.cpu() for g in engine.compute_gradients(batch)[1]]  # offload to save device memory
+
+    def compute_gradients() -> list[Tensor]:
+        with engine.rehearse(update, 0):
+            return engine.densify(engine.compute_gradients(batch)[1])
+
+    first_gradients = [g.cpu() for g in compute_gradients()]  # offload to save device memory
     engine.calibrate(first_gradients)  # sets the scale of fixed-point gradient accumulation, if it is used
-    pairs = zip(engine.parameter_names, first_gradients, engine.compute_gradients(batch)[1], strict=True)
+    pairs = zip(engine.parameter_names, first_gradients, compute_gradients(), strict=True)
     return [name for name, a, b in pairs if not torch.equal(a.nan_to_num(), b.cpu().nan_to_num())]
 
 
@@ -162,7 +168,8 @@ def compare_recorded_losses(
     for index in indices:
         if stop_requested():
             raise Stopped
-        losses.append(float(engine.compute_loss(load_micro_batch(index)).detach()))
+        with engine.rehearse(update, index):
+            losses.append(float(engine.compute_loss(load_micro_batch(index)).detach()))
     mismatched_indices = [index for index, loss in zip(indices, losses, strict=True) if loss != recorded_losses[index]]
     if not mismatched_indices:
         log(f"the recomputed losses of {len(indices)} micro-batches match the recorded losses bitwise")

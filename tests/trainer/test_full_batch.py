@@ -203,10 +203,10 @@ def test_observer_sees_each_micro_batch_once_and_changes_nothing(name: str) -> N
 
 def test_nondeterministic_gradient_is_identified() -> None:
     engine = build_engine()
-    assert find_nondeterministic_gradients(engine, micro_batch(0)) == []
+    assert find_nondeterministic_gradients(engine, micro_batch(0), update()) == []
     noise = torch.Generator().manual_seed(0)
     engine.evaluation_model().get_parameter("layer").register_hook(lambda g: g + 1e-9 * torch.rand((), generator=noise))
-    assert find_nondeterministic_gradients(engine, micro_batch(0)) == ["layer"]
+    assert find_nondeterministic_gradients(engine, micro_batch(0), update()) == ["layer"]
 
 
 def test_recomputed_losses_are_compared_with_recorded_losses() -> None:

@@ -261,7 +261,7 @@ class InterruptedModel(TinyModel):
 class OutOfSyncRanks:
     """Fake group of two ranks, one of which was interrupted in its first micro-step."""
 
-    size = 2
+    rank, size = 0, 2
 
     def __init__(self) -> None:
         self.micro_steps: list[int] = []

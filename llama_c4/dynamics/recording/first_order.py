@@ -198,7 +198,7 @@ def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStat
     for index, batch in enumerate(objective.probe_set.batches):
         with torch.enable_grad():
             loss = context.model.loss_sum(batch.tokens, batch.targets)
-            gradients = torch.autograd.grad(loss, objective.parameters)
+            gradients = [g.to_dense() for g in torch.autograd.grad(loss, objective.parameters, materialize_grads=True)]
         rows.add(index, gradients, loss, batch.num_targets, previous_gradient)
         objective.add(mean_gradient, gradients, over=objective.probe_set.num_targets)
     micro_batches = rows.compute_stats()

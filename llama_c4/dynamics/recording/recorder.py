@@ -107,8 +107,11 @@ class DynamicsRecorder:
     def __init__(self, config: DynamicsConfig, model: LanguageModel, files: DynamicsFiles, run: RunContext) -> None:
         self._config, self._model, self._files, self._run = config, model, files, run
         self.num_rows_written = 0
-        self._parameters, self._layout = list(model.parameters()), FlatLayout.from_model(model)
+        self._parameters = [p for p in model.parameters() if p.requires_grad]
+        self._layout = FlatLayout.from_model(model)
         self._device = self._parameters[0].device
+        names = {p: name for name, p in model.named_parameters()}
+        self._aliases = [(n, names[p]) for n, p in model.named_parameters(remove_duplicate=False) if n != names[p]]
         self._snapshot: Snapshot | None = None
         self._previous: Snapshot | None = None
         self._micro_batch_rows = MicroBatchRows()
@@ -176,6 +179,9 @@ class DynamicsRecorder:
         with self._timed_overhead("copies"):
             is_consecutive = self._snapshot is not None and self._snapshot.number == update.number - 1
             self._previous = self._snapshot if is_consecutive else None
+            if len(gradients) < len(self._parameters):  # parameters that the update did not use have no gradient
+                remaining = iter(gradients)
+                gradients = [torch.zeros_like(p) if p.grad is None else next(remaining) for p in self._parameters]
             gradient, weights = self._layout.flatten(gradients), self._layout.flatten(self._parameters)
             self._snapshot = Snapshot(update.number, update.end_targets - update.targets, lr, loss, gradient, weights)
 
@@ -320,6 +326,8 @@ class DynamicsRecorder:
                     for tensor_name, tensor in named_tensors
                     if tensor_name not in self._config.files_without
                 }
+                if name == "updates":  # rebuilding a state dict from the updates needs every name of a tied tensor
+                    selected |= {alias: selected[tied].clone() for alias, tied in self._aliases if tied in selected}
                 self._files.write_tensors(folder, snapshot.number, selected)
 
     def _build_row_header(self, snapshot: Snapshot, events: Collection[str]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import format_duration
 from llama_c4.config.identity import diff_settings, select_settings
-from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.recording.cadence import is_due
@@ -87,6 +87,7 @@ class Forecast:
         working_bytes: Additional disk space of one run while it trains.
         memory_bytes: Device memory per run.
         device: The device type that the memory estimate assumes.
+        omits_activations: True if `memory_bytes` omits the activations, which are unknown for a custom model.
     """
 
     stage: str
@@ -100,6 +101,7 @@ class Forecast:
     working_bytes: int
     memory_bytes: int
     device: Device
+    omits_activations: bool = False
 
     @property
     def hours_per_run(self) -> float | None:
@@ -177,6 +179,7 @@ def _forecast_stage(
         ),
         memory_bytes=max(estimate_run_memory(config, run_device) for config in configs),
         device=run_device,
+        omits_activations=any(isinstance(config.model, CustomModelConfig) for config in configs),
     )
 
 
@@ -262,6 +265,8 @@ def estimate_dynamics_bytes(config: RunConfig) -> int:
 
 def _count_parameter_elements(model: ModelConfig) -> dict[str, int]:
     """Count the elements of each named parameter without building the model, which would import torch."""
+    if isinstance(model, CustomModelConfig):  # unknown, so files are forecast at their full size
+        return {}
     if isinstance(model, SpeedrunConfig):
         return {name: math.prod(shape) for name, shape in parameter_shapes(model).items()}
     width = model.hidden_size
@@ -296,7 +301,7 @@ def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list
     plans = {index: build_run_plan(runs[index].config) for index in unfinished}
     for index in sorted(unfinished, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
         config, plan = runs[index].config, plans[index]
-        cache_dir, cache_key = config.data.cache_dir, (repr(config.data), config.model, plan.total_blocks)
+        cache_dir, cache_key = config.data.cache_dir, (repr(config.data), repr(config.model), plan.total_blocks)
         try:
             caches[cache_key] = caches.get(cache_key) or open_run_inputs(config, runs[index].overrides).cache
             run_inputs[index] = RunInputs(plan, caches[cache_key])
@@ -331,11 +336,14 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
         )
     sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
     working_disk = formatting.format_memory(max(f.working_bytes for f in forecasts))
+    accuracy = "accurate to about ±33%"
+    if any(f.omits_activations for f in forecasts):
+        accuracy += "; `>` marks a custom model, whose activations are unknown and not included"
     return (
         f"{align_columns(rows)}\n"
         f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
         f"disk: size of the finished runs; a run needs up to {working_disk} more while it trains. memory: training "
-        f"tensors on {forecasts[0].device}, accurate to about ±33%."
+        f"tensors on {forecasts[0].device}, {accuracy}."
     )
 
 
@@ -346,7 +354,7 @@ def _format_row(forecast: Forecast) -> tuple[str, ...]:
         _format_hours(hours_per_run),
         _format_hours(forecast.hours),
         formatting.format_memory(forecast.disk_bytes),
-        formatting.format_memory(forecast.memory_bytes),
+        ("> " if forecast.omits_activations else "") + formatting.format_memory(forecast.memory_bytes),
     )
     return (
         forecast.stage,

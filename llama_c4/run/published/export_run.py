@@ -18,7 +18,7 @@ from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
-from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig, TextConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
@@ -160,7 +160,11 @@ def choose_subfolder(config: RunConfig) -> str:
     batch_tokens, uses_fresh_data = config.training.batch_tokens, config.data.fixed_tokens is None
     if is_batch_whole_set(config.data, config.training):
         return "full_batch"
-    if batch_tokens != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens:
+    has_preset = not isinstance(config.model, CustomModelConfig)
+    if (
+        has_preset
+        and batch_tokens != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens
+    ):
         return f"batch_ladder/batch_{batch_tokens}/{'fresh_data' if uses_fresh_data else 'fixed_set'}"
     return "fresh_data" if uses_fresh_data else "small_batch_control"
 
@@ -187,7 +191,12 @@ def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Yield the main settings for the dataset card, as (label, value) pairs."""
     model, plan = config.model, build_run_plan(config)
     yield "parameters", f"{num_parameters(model):,}"
-    yield "model", f"{model.num_layers} layers, width {model.hidden_size}, context {model.context_length}"
+    shape = (
+        model.class_path
+        if isinstance(model, CustomModelConfig)
+        else f"{model.num_layers} layers, width {model.hidden_size}"
+    )
+    yield "model", f"{shape}, context {model.context_length}"
     yield "data", config.data.name
     if config.data.fixed_tokens is not None:
         passes = plan.total_targets / config.data.fixed_tokens

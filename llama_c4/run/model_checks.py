@@ -1,0 +1,218 @@
+"""Check a custom model before training, with a few passes of a disposable copy over random tokens.
+
+Notation: B batch size, T sequence length, V vocabulary size.
+"""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.instantiate import describe_exception, translate_user_errors
+from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
+from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.dynamics.hvp_backends import use_hvp_backend
+from llama_c4.model.custom import CustomModel
+from llama_c4.run.build import build_run_model, resolve_micro_batch_size
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.seeding import fork_global_generators, make_generator
+from llama_c4.runtime.torch_modes import full_precision, preserve_buffers
+
+TOLERANCE, AUTOCAST_TOLERANCE = 1e-4, 3e-2
+"""Relative change of the logits that is attributed to rounding, in full precision and in bfloat16."""
+ALLOW_NONCAUSAL = "allow_noncausal"
+"""Attribute with which a module declares that it is slightly non-causal by design. The error becomes a warning."""
+FIRST_ORDER_DYNAMICS = frozenset({"norms", "singular_values", "gradients", "updates", "token_losses"})
+"""The `dynamics` settings that never switch the model to its twice-differentiable implementation."""
+
+
+def check_custom_model(config: RunConfig, runtime: Runtime) -> Runtime:
+    """Check that a custom model can do what the run needs. Return the runtime with any warnings added to its notes.
+
+    Raises:
+        ConfigError: The model fails, returns no logits, sees future tokens, or lacks what a setting needs.
+    """
+    if not isinstance(config.model, CustomModelConfig):
+        return runtime
+    with fork_global_generators(0, "model check", device=runtime.device):
+        check = _ModelCheck(config, runtime)
+        warnings = [f"warning: {check.subject}: {problem}" for problem in check.run()]
+    return replace(runtime, notes=(*runtime.notes, *warnings))
+
+
+class _ModelCheck:
+    """The checks of one model. Each raises ConfigError, or yields the problems that only deserve a warning."""
+
+    def __init__(self, config: RunConfig, runtime: Runtime) -> None:
+        model = build_run_model(config, runtime)
+        assert isinstance(model, CustomModel)
+        self._config, self._runtime, self._model = config, runtime, model
+        self.subject = f"model._target_={model.config.class_path}"
+        self._tokens = self._draw_tokens(min(2, resolve_micro_batch_size(config)), config.model.context_length)
+        self._uses_autocast = True
+
+    def run(self) -> Iterator[str]:
+        self._check_parameters()
+        self._check_passes()
+        self._prepare_comparisons()
+        yield from self._check_causality()
+        yield from self._check_evaluation_mode()
+        yield from self._check_training_mode()
+        self._check_second_derivatives()
+
+    def _draw_tokens(self, *shape: int) -> Tensor:
+        tokens = torch.randint(self._config.model.vocab_size, shape, generator=make_generator(0, "model check tokens"))
+        return tokens.to(self._runtime.device)
+
+    def _check_parameters(self) -> None:
+        parameters, recorded = dict(self._model.named_parameters()), self._model.config.num_parameters
+        if (actual := sum(p.numel() for p in parameters.values())) != recorded:
+            raise ConfigError(
+                f"{self.subject}: the model has {actual:,} parameters, but the config records {recorded}. Restore the "
+                "code that the config was composed with, and do not let the size depend on the device or on chance."
+            )
+        if names := [name for name, p in parameters.items() if p.requires_grad and p.is_complex()]:
+            raise ConfigError(
+                f"{self.subject}: {names[0]} is complex, but training needs real parameters. Store "
+                "torch.view_as_real of it, and apply torch.view_as_complex in forward."
+            )
+
+    def _check_passes(self) -> None:
+        """Run a training pass, save and load the state, and run a validation pass, all as the run will."""
+        model, tokens = self._model, self._tokens
+        with translate_user_errors(self.subject, f"a training pass on token ids of shape {list(tokens.shape)}"):
+            with self._runtime.autocast():
+                loss = model.loss_sum(tokens, tokens)
+            if not loss.requires_grad:
+                raise ConfigError(f"{self.subject}: the logits have no gradient. Remove detach() or torch.no_grad().")
+            loss.backward()
+            model.zero_grad()
+        with translate_user_errors(self.subject, "saving and loading its state_dict"):
+            state = copy.deepcopy(model.state_dict())
+            try:
+                model.load_state_dict(state)
+            except pickle.UnpicklingError:
+                raise ConfigError(
+                    f"{self.subject}: its extra state cannot be loaded with weights_only=True. Let get_extra_state "
+                    "return only tensors, numbers, strings, and lists and dicts of them."
+                ) from None
+        if any("_orig_mod" in name for name in state):
+            raise ConfigError(f"{self.subject}: the model calls torch.compile. Remove that; set runtime.compile=true.")
+        length = self._config.evaluation.context_length or self._config.model.context_length
+        with translate_user_errors(self.subject, f"a validation pass on token ids of shape [1, {length}]"):
+            self._compute_logits(self._draw_tokens(1, length), training=False)
+
+    @torch.no_grad()
+    def _prepare_comparisons(self) -> None:
+        """Make small dependencies visible: randomize zero-initialized layers, and use full precision if possible."""
+        for p in self._model.parameters():
+            if p.requires_grad and not p.any():
+                p.normal_(std=0.02)
+        self._uses_autocast = False
+        try:
+            self._compute_logits(self._tokens, training=False)
+        except Exception:  # kernels such as FlashAttention work only under autocast, which has already succeeded
+            self._uses_autocast = True
+
+    def _compute_logits(self, tokens: Tensor, *, training: bool, seed: int = 0, keeps_buffers: bool = True) -> Tensor:
+        """Compute the logits [B, T, V] with the given mode and random numbers."""
+        device = self._runtime.device
+        with ExitStack() as stack, torch.no_grad():
+            stack.enter_context(fork_global_generators(seed, "model check pass", device=device))
+            stack.enter_context(self._runtime.autocast() if self._uses_autocast else full_precision(device))
+            if keeps_buffers:
+                stack.enter_context(preserve_buffers(self._model))
+            logits: Tensor = self._model.train(training)(tokens)
+            # A new tensor, with zeros where a model masks tokens with -inf.
+            return logits[..., : self._config.model.vocab_size].float().nan_to_num(0.0, 0.0, 0.0)
+
+    def _differ(self, first: Tensor, second: Tensor) -> bool:
+        """Check whether the logits of any position differ by more than rounding explains."""
+        is_bfloat16 = self._uses_autocast and self._runtime.precision == "bfloat16"
+        tolerance = AUTOCAST_TOLERANCE if is_bfloat16 else TOLERANCE
+        return bool(((first - second).norm(dim=-1) > tolerance * first.norm(dim=-1)).any())
+
+    def _describe_leak(self, *, training: bool) -> str | None:
+        """Replace the end of a sequence, and report if that changes the logits of earlier positions."""
+        tokens, vocab_size = self._tokens[:1], self._config.model.vocab_size
+        logits, length = self._compute_logits(tokens, training=training), tokens.shape[1]
+        for cut in sorted({1, length // 2 | 1, length - 1} - {0, length}):  # odd cuts fall inside attention blocks
+            changed = tokens.clone()
+            changed[:, cut:] = (tokens[0, cut] + 1) % vocab_size  # equal tokens, whose effects do not average out
+            if self._differ(logits[:, :cut], self._compute_logits(changed, training=training)[:, :cut]):
+                return f"changing the tokens from position {cut} on changes the logits of earlier positions"
+        return None
+
+    def _check_causality(self) -> Iterator[str]:
+        # State that outlives a pass would look like a leak. `_check_training_mode` reports it.
+        if not self._is_repeatable(training=False):
+            yield "two equal passes in eval mode give different logits, so causality cannot be checked."
+        elif leak := self._describe_leak(training=False):
+            problem = f"the model is not causal: {leak}, so its losses are too low."
+            if not getattr(self._model.module, ALLOW_NONCAUSAL, False):
+                raise ConfigError(
+                    f"{self.subject}: {problem} Mask future positions (is_causal=True, left padding). If a small leak "
+                    f"is intended, as in expert routing with a capacity limit, set `{ALLOW_NONCAUSAL} = True` in the "
+                    "model's class."
+                )
+            yield problem
+        elif self._is_repeatable(training=True) and (leak := self._describe_leak(training=True)):
+            yield f"in training mode, {leak} (as BatchNorm does), so the training loss may be too low."
+
+    def _is_repeatable(self, *, training: bool, second_seed: int = 0) -> bool:
+        first, second = (self._compute_logits(self._tokens, training=training, seed=seed) for seed in (0, second_seed))
+        return not self._differ(first, second)
+
+    def _check_evaluation_mode(self) -> Iterator[str]:
+        if not self._is_repeatable(training=False):
+            return
+        if not self._is_repeatable(training=False, second_seed=1):
+            yield "the logits are random in eval mode, so validation is noisy. Apply dropout only if self.training."
+        changed = self._tokens.clone()
+        changed[0] = (changed[0] + 1) % self._config.model.vocab_size
+        if self._differ(*(self._compute_logits(tokens, training=False)[1:] for tokens in (self._tokens, changed))):
+            yield (
+                "the logits of a sequence depend on the other sequences of its batch. torch's recurrent and attention "
+                "layers need batch_first=True."
+            )
+
+    def _check_training_mode(self) -> Iterator[str]:
+        is_repeatable = self._is_repeatable(training=True)
+        if not is_repeatable:
+            yield (
+                "the logits depend on state outside its state_dict, so the run cannot resume exactly. Keep such state "
+                "in a persistent buffer or in get_extra_state, and use the global random number generators."
+            )
+        if not isinstance(self._config.trainer, FullBatchConfig):
+            return
+        if self._differ(*(self._compute_logits(self._tokens, training=True, keeps_buffers=False) for _ in range(2))):
+            raise ConfigError(
+                f"{self.subject}: trainer=full_batch sums gradients of one fixed function, but each training pass "
+                "changes state that affects the next pass. Update that state in a callback between updates, or use "
+                "trainer=sync."
+            )
+        if not self._is_repeatable(training=True, second_seed=1):
+            yield (
+                "the model is random in training mode, and each update draws new dropout masks. The full-batch "
+                "gradient is reproducible, but not free of noise. Turn dropout off for the exact gradient of the loss."
+            )
+
+    def _check_second_derivatives(self) -> None:
+        dynamics = self._config.dynamics
+        if not (names := [name for name in list_measured_dynamics(dynamics) if name not in FIRST_ORDER_DYNAMICS]):
+            return
+        try:
+            with use_hvp_backend(dynamics.hessian, self._model.eval()):  # runs a self-check on entry
+                pass
+        except Exception as error:  # user code may raise anything
+            raise ConfigError(
+                f"{self.subject}: dynamics.{names[0]} uses second derivatives, which failed with "
+                f"{describe_exception(error)}. Set dynamics.hessian=finite_differences."
+            ) from error
