@@ -60,7 +60,7 @@ def packed_engine(
     n = arena.num_workers
     return kind(
         arena,
-        LocalOptimizers(optim, arena, decayed=arena.layout.decayed, kernel=kernel),
+        LocalOptimizers(optim, arena, kernel=kernel),
         tiny_runtime(**runtime),
         topology=build_topology(topology),
         gamma=gamma,

@@ -7,13 +7,15 @@ from typing import Any
 
 from torch import Tensor
 
-from llama_c4.config.schema import CustomOptimConfig, PackedConfig, RunConfig
+from llama_c4.config.param_groups import list_optimizer_classes
+from llama_c4.config.schema import PackedConfig, ParamGroupConfig, RunConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.dynamics.estimators.norm_sharpness import Ball
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.recording.second_order import build_norm_ball
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.optim.build import build_optimizer, set_lr
+from llama_c4.optim.build import build_optimizer
+from llama_c4.optim.group_lrs import has_single_lr, set_lr
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.named_state import load_optimizer_state
 from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
@@ -31,12 +33,14 @@ class Threshold:
         ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
         preconditioner: Scalar or per-element factor for the preconditioned sharpness (see
             `compute_preconditioner_factor`); None if it is unavailable.
+        has_single_lr: False if `optim.groups` gives some parameters another learning rate or optimizer.
     """
 
     lr: float
     scale: Tensor | None = None
     ball: Ball | None = None
     preconditioner: float | Tensor | None = None
+    has_single_lr: bool = True
 
 
 def build_threshold(
@@ -57,13 +61,13 @@ def build_threshold(
         optim = select_worker(optim, worker or 0)
     lr = build_lr_function(optim, config.lr_schedule, plan)(plan.update(max(update, 1) - 1))
     # A custom optimizer has no known threshold, and its class may no longer be importable.
-    if optimizer_state is None or isinstance(optim, CustomOptimConfig):
-        return Threshold(lr)
+    if optimizer_state is None or list_optimizer_classes(optim):
+        return Threshold(lr, has_single_lr=not any(_sets_lr(group) for group in optim.groups.values()))
     # The parameter groups hold the optimizer's hyperparameters; the schedule provides `lr`.
     optimizer = build_optimizer(optim, model, kernel="plain")
     load_optimizer_state(optimizer, model, optimizer_state)
     set_lr(optimizer, lr)
-    parameters = list(model.parameters())
+    parameters = [p for p in model.parameters() if p.requires_grad]
     ball = build_norm_ball(optimizer, FlatLayout.from_model(model), parameters)
     try:
         return Threshold(
@@ -71,6 +75,11 @@ def build_threshold(
             compute_stability_scale(optimizer, parameters),
             ball,
             compute_preconditioner_factor(optimizer, parameters),
+            has_single_lr(optimizer),
         )
     except ValueError:  # no stability threshold is known for this optimizer
-        return Threshold(lr, ball=ball)
+        return Threshold(lr, ball=ball, has_single_lr=has_single_lr(optimizer))
+
+
+def _sets_lr(group: ParamGroupConfig) -> bool:
+    return group.lr is not None or group.lr_ratio is not None or group.class_path is not None

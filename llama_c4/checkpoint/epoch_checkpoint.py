@@ -84,7 +84,12 @@ def write_epoch_checkpoint(
 
 
 def _to_safetensors(weights: Mapping[str, Tensor]) -> bytes:
-    return safetensors.torch.save(to_plain(weights, key_path="weights"), metadata={"format": "pt"})
+    tensors, addresses = to_plain(weights, key_path="weights"), set()
+    for name, tensor in tensors.items():
+        if tensor.data_ptr() in addresses:  # safetensors rejects tied weights
+            tensors[name] = tensor.clone()
+        addresses.add(tensor.data_ptr())
+    return safetensors.torch.save(tensors, metadata={"format": "pt"})
 
 
 def verify_epoch_checkpoint(folder: Path) -> Checkpoint:

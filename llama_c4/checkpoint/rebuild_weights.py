@@ -52,10 +52,14 @@ class RebuiltWeights:
     untracked: tuple[str, ...] = ()
 
 
-def rebuild_weights(run_dir: Path, update: int) -> RebuiltWeights:
+def rebuild_weights(run_dir: Path, update: int, *, training: bool = False) -> RebuiltWeights:
     """Reconstruct the weights after `update` updates.
 
     Start from the nearest valid checkpoint for which all parameter updates in between are stored.
+
+    Args:
+        training: Return the training weights, even if the optimizer has separate evaluation weights. Stored updates
+            describe only the training weights, so evaluation weights are available only at a checkpoint.
 
     Raises:
         CheckpointError: There is no such checkpoint. The message lists what each checkpoint lacks.
@@ -73,7 +77,7 @@ def rebuild_weights(run_dir: Path, update: int) -> RebuiltWeights:
             )
             continue
         try:
-            return _apply_updates(run_dir, load_weights(file), update, updates_between)
+            return _apply_updates(run_dir, load_weights(file, training=training), update, updates_between)
         except CorruptCheckpointError as error:
             reasons.append(str(error))
     listed = "".join(f"\n  {reason}" for reason in reasons) or " the run has no checkpoint"
@@ -90,7 +94,7 @@ def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) 
 
     Args:
         update: The checkpoint's number of completed updates.
-        weights: The checkpoint's weights.
+        weights: The checkpoint's training weights.
     Returns:
         Name → tensor, excluding parameters whose updates are not stored.
     Raises:
@@ -98,8 +102,8 @@ def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) 
     """
     if (file := _get_update_path(run_dir, update + 1)).is_file():
         return _read_update(file, weights)
-    rebuilt = rebuild_weights(run_dir, update + 1)
-    tracked = (name for name in weights if name not in rebuilt.untracked)
+    rebuilt = rebuild_weights(run_dir, update + 1, training=True)
+    tracked = (name for name in weights if name not in rebuilt.untracked and weights[name].is_floating_point())
     return {name: rebuilt.weights[name].double() - weights[name] for name in tracked}
 
 
@@ -136,18 +140,26 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
         return RebuiltWeights(
             weights=base.weights, update=update, base=base, num_applied=0, error=0.0, relative_error=0.0
         )
+    if base.are_evaluation_weights:
+        raise CheckpointError(
+            f"{run_dir}: the optimizer's evaluation weights after update {update} cannot be rebuilt from stored "
+            f"updates. Choose an update that has a checkpoint, such as {base.position.update}."
+        )
     sign = 1.0 if update > base.position.update else -1.0
-    weights_float64 = {name: tensor.double() for name, tensor in base.weights.items()}
+    weights_float64 = {
+        name: t.to(torch.float64, copy=True) for name, t in base.weights.items() if t.is_floating_point()
+    }
     max_error, untracked = 0.0, set[str]()
     for update_number in updates_between:
         delta = _read_update(_get_update_path(run_dir, update_number), weights_float64)
-        untracked |= weights_float64.keys() - delta.keys()
+        untracked |= base.weights.keys() - delta.keys()
         for name, tensor in delta.items():
             weights_float64[name].add_(tensor.double(), alpha=sign)
         dtype = next(iter(delta.values())).dtype
         max_error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(delta)
     weights = {name: tensor.to(base.weights[name].dtype) for name, tensor in weights_float64.items()}
     norm = _compute_norm(weights)
+    weights = {**base.weights, **weights}
     max_error += _get_unit_roundoff(_get_coarsest_dtype(base)) * norm
     return RebuiltWeights(
         weights=weights,
@@ -180,7 +192,7 @@ def _read_update(path: Path, reference: Mapping[str, Tensor]) -> dict[str, Tenso
 
 def _get_coarsest_dtype(base: StoredWeights) -> torch.dtype:
     """Return the least precise dtype of the weights: imported checkpoints mix bfloat16 and float32."""
-    return max((tensor.dtype for tensor in base.weights.values()), key=_get_unit_roundoff)
+    return max((t.dtype for t in base.weights.values() if t.is_floating_point()), key=_get_unit_roundoff)
 
 
 def _get_unit_roundoff(dtype: torch.dtype) -> float:

@@ -62,18 +62,22 @@ class StoredWeights(Weights):
         header: Identifies the run.
         position: The training progress at the checkpoint.
         skipped_errors: The errors of the corrupt checkpoints that were skipped.
+        are_evaluation_weights: True if the checkpoint file also holds different training weights, as it does for a
+            schedule-free optimizer.
     """
 
     header: CheckpointHeader
     position: Position
     skipped_errors: tuple[str, ...] = ()
+    are_evaluation_weights: bool = False
 
 
-def load_weights(path: Path) -> StoredWeights:
+def load_weights(path: Path, *, training: bool = False) -> StoredWeights:
     """Verify a checkpoint and load its weights.
 
     Args:
         path: A run folder (for its latest valid checkpoint), an epoch checkpoint or a checkpoint file.
+        training: Load the weights that training continues from, even if the optimizer has separate evaluation weights.
     """
     check_path_exists(path)
     epoch_folder = next((p for p in list(path.parents)[:2] if (p / STATE_FILE).is_file()), None)
@@ -82,23 +86,23 @@ def load_weights(path: Path) -> StoredWeights:
             f"{path} is inside an epoch checkpoint; pass {epoch_folder} instead, with --worker K to select a worker"
         )
     if path.is_file():
-        return _extract_weights(path, read_checkpoint(path))
+        return _extract_weights(path, read_checkpoint(path), training)
     if (path / STATE_FILE).is_file():
         weights, _ = read_epoch_weights(path)
         index = read_index(path / STATE_FILE)
-        if index.kind == KIND_ORDINARY:
+        if index.kind == KIND_ORDINARY and not training:
             return _build_stored_weights(path, index, weights, {})
-        return _extract_weights(path, read_checkpoint(path / STATE_FILE))
+        return _extract_weights(path, read_checkpoint(path / STATE_FILE), training)
     files = list_checkpoints(path)
     try:
-        return _load_latest(path, files)
+        return _load_latest(path, files, training)
     except CheckpointError:
         if all(file.exists() for file in files):
             raise
-    return load_weights(path)  # the run is still training and has just rotated its recovery checkpoints
+    return load_weights(path, training=training)  # the run is still training and has just rotated its checkpoints
 
 
-def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
+def _load_latest(run_dir: Path, files: Sequence[Path], training: bool) -> StoredWeights:
     """Load the latest valid checkpoint of a run. If all are corrupt, the error lists each of them."""
     errors: list[str] = []
     candidates: list[tuple[Position, Path]] = []
@@ -109,7 +113,7 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
             errors.append(str(error))
     for _, file in sorted(candidates, reverse=True):
         try:
-            return replace(_extract_weights(file, read_checkpoint(file)), skipped_errors=tuple(errors))
+            return replace(_extract_weights(file, read_checkpoint(file), training), skipped_errors=tuple(errors))
         except CorruptCheckpointError as error:
             errors.append(str(error))
     listed = "".join(f"\n  {message}" for message in errors)
@@ -121,11 +125,13 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
     raise CheckpointError(f"{run_dir}: {reason}")
 
 
-def _extract_weights(path: Path, checkpoint: Checkpoint) -> StoredWeights:
+def _extract_weights(path: Path, checkpoint: Checkpoint, training: bool) -> StoredWeights:
     try:
         engine = checkpoint.parts["engine"]  # `parts` holds the state dicts; "engine" has the model and the optimizer
         if checkpoint.kind == KIND_ORDINARY:
-            return _build_stored_weights(path, checkpoint, engine["model"], {})
+            key = "evaluation_model" if "evaluation_model" in engine and not training else "model"
+            stored = _build_stored_weights(path, checkpoint, engine[key], {})
+            return replace(stored, are_evaluation_weights=key != "model")
         # The parameters are one flat tensor, [workers, elements], which the layout maps to names.
         layout, storage = ArenaLayout.from_json(engine["layout"]), engine["parameters"]
         active_workers = [i for i in range(len(storage)) if i not in engine["diverged"]]
@@ -153,6 +159,8 @@ def _build_stored_weights(
 
 def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] | None:
     """Load the optimizer state that belongs to the weights, in the format of `optim.named_state`.
+
+    A custom optimizer's state stays encoded.
 
     Args:
         worker: The index of a packed worker; None selects the single model, or the mean of the workers.

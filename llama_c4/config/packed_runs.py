@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedConfig, RunConfig
 from llama_c4.config.validation.custom_rules import list_single_model_parts
 from llama_c4.config.validation.rules import list_measured_dynamics
@@ -42,6 +43,8 @@ def compute_pack_key(config: RunConfig) -> str | None:
     `dynamics.*` measurements or data parallelism.
     """
     is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
+    # A worker derives a group's learning rate from its own, which therefore must not be 0.
+    is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
     is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
     if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None

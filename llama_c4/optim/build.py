@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.instantiate import bind_target
+from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import (
     AccumAdamWConfig,
     AdamWConfig,
@@ -27,10 +26,15 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.accum_adamw import AccumAdamW
+from llama_c4.optim.combined import CombinedOptimizer
+from llama_c4.optim.custom import CustomPlan, plan_group_optimizer, plan_main_optimizer
+from llama_c4.optim.group_lrs import LR_FACTOR, set_lr
+from llama_c4.optim.group_selection import Group, split_groups
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.momentum_schedule import rescale_steps
 from llama_c4.optim.muon_variants import build_rule
 from llama_c4.optim.param_groups import build_matrix_groups, build_param_groups
+from llama_c4.optim.roles import describe_parameters
 from llama_c4.optim.sgd import Descent
 
 ParamGroups = list[dict[str, Any]]
@@ -40,7 +44,7 @@ ParamGroups = list[dict[str, Any]]
 def build_optimizer(
     optim: OptimConfig, model: nn.Module, *, kernel: str, num_updates: int | None = None
 ) -> torch.optim.Optimizer:
-    """Build the optimizer for all parameters of the model.
+    """Build the optimizer for all trainable parameters of the model. A custom optimizer is not tested first.
 
     Args:
         optim: Hyperparameters. The groups start with the peak learning rate, until `set_lr` is called.
@@ -50,30 +54,90 @@ def build_optimizer(
             length. None disables rescaling.
 
     Raises:
-        ConfigError: A parameter is not float32 or float64.
+        ConfigError: A parameter is not float32 or float64, or a parameter group or custom class is invalid.
     """
-    for name, p in model.named_parameters():
-        if p.dtype not in (torch.float32, torch.float64):
+    optimizers = [plan.build(kernel) for plan in plan_optimizers(optim, model, num_updates=num_updates)]
+    return optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
+
+
+def plan_optimizers(
+    optim: OptimConfig, model: nn.Module, *, num_updates: int | None = None
+) -> list[BuiltInPlan | CustomPlan]:
+    """Assign each trainable parameter to an optimizer and a group. The main optimizer comes first.
+
+    The model may be on the meta device. See `build_optimizer` for the arguments and errors.
+    """
+    parameters = describe_parameters(model)
+    for info in parameters:
+        if info.parameter.dtype not in (torch.float32, torch.float64):
             raise ConfigError(
-                f"parameter {name} is {p.dtype}, so small updates would be lost. Keep parameters in float32 and "
-                "set runtime.precision=bfloat16 for mixed precision."
+                f"parameter {info.name} is {info.parameter.dtype}, so small updates would be lost. Keep parameters in "
+                "float32 and set runtime.precision=bfloat16 for mixed precision."
             )
     if isinstance(optim, MatrixConfig):
         optim = rescale_steps(optim, num_updates)
-        groups = build_matrix_groups(model, optim)
+        defaults = build_matrix_groups(parameters, getattr(model, "banks", {}), optim)
     else:
-        groups = build_param_groups(model, weight_decay=require_scalar(optim.weight_decay))
-    return OPTIMIZERS[type(optim)](groups, optim, kernel, any(p.is_cuda for p in model.parameters()))
+        defaults = build_param_groups(parameters, weight_decay=require_scalar(optim.weight_decay))
+    groups = split_groups(defaults, optim.groups)
+    main_groups = tuple(group for group in groups if group.config.class_path is None)
+    plans: list[BuiltInPlan | CustomPlan] = (
+        [*plan_main_optimizer(optim, main_groups)]
+        if isinstance(optim, CustomOptimConfig)
+        else [BuiltInPlan(optim, main_groups)]
+    )
+    if not plans[0].groups:
+        subject = plans[0].target.subject if isinstance(plans[0], CustomPlan) else f"optim={optim.name}"
+        raise ConfigError(
+            f"{subject} has no parameter left to update. Select fewer parameters in the optim.groups that have a "
+            "_target_, or make one of their classes the main optimizer."
+        )
+    names = sorted(name for name, config in optim.groups.items() if config.class_path is not None)
+    return plans + [plan_group_optimizer(optim, [group for group in groups if group.name == name]) for name in names]
 
 
-def set_lr(optimizer: torch.optim.Optimizer, lr: float | Tensor) -> None:
-    """Set the learning rate of every group.
+@dataclass(frozen=True)
+class BuiltInPlan:
+    """A built-in optimizer with its parameter groups."""
 
-    Normally `lr` is a Python float. The optimizer step is not compiled, so changing the value causes no recompilation.
-    For a step that is captured in a CUDA graph, `lr` must be a float32 scalar tensor on the device.
-    """
-    for group in optimizer.param_groups:
-        group["lr"] = lr
+    optim: OptimConfig
+    groups: tuple[Group, ...]
+
+    def __post_init__(self) -> None:
+        for group in self.groups:
+            if group.options.get("role") == "matrix" and (options := group.config.init_args):
+                raise ConfigError(
+                    f"{group.key}.{next(iter(options))} has no effect on {group.members[0].name}, which "
+                    f"optim={self.optim.name} does not update with Adam. Remove it, or select only other parameters."
+                )
+
+    def build(self, kernel: str) -> torch.optim.Optimizer:
+        """Construct the optimizer."""
+        groups = [
+            {"params": [(info.name, info.parameter) for info in group.members], **self.resolve_options(group)}
+            for group in self.groups
+        ]
+        return self.build_on(groups, kernel, is_on_cuda=self.groups[0].members[0].parameter.is_cuda)
+
+    def build_on(self, groups: ParamGroups, kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:
+        """Construct the optimizer for the given tensors, with the options from `resolve_options`."""
+        optimizer = OPTIMIZERS[type(self.optim)](groups, self.optim, kernel, is_on_cuda)
+        set_lr(optimizer, get_reference_lr(self.optim))
+        return optimizer
+
+    def resolve_options(self, group: Group) -> dict[str, Any]:
+        """Merge a group's default options with those from `optim.groups`."""
+        overrides = dict(group.config.init_args)
+        if overrides.keys() & {"betas", "beta1", "beta2"}:
+            defaults = group.options.get("betas") or (vars(self.optim)["beta1"], vars(self.optim)["beta2"])
+            beta1, beta2 = overrides.get("betas", defaults)
+            overrides["betas"] = (float(overrides.pop("beta1", beta1)), float(overrides.pop("beta2", beta2)))
+        optim_lr, reference_lr = require_scalar(self.optim.lr), get_reference_lr(self.optim)
+        lr = group.get_peak_lr(optim_lr)
+        if lr is not None and group.options.get("role", "matrix") != "matrix":
+            overrides["lr_ratio"] = 1.0  # the group's rate replaces optim.embedding.lr_ratio and the like
+        factor = (optim_lr if lr is None else lr) / reference_lr if reference_lr else 1.0
+        return {**group.options, **overrides, "weight_decay": group.weight_decay, LR_FACTOR: factor}
 
 
 def build_adamw(groups: ParamGroups, optim: AdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
@@ -136,42 +200,6 @@ def build_matrix_optimizer(
     )
 
 
-def build_custom(groups: ParamGroups, optim: CustomOptimConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
-    """Build a custom optimizer. The kernel is passed as the group option `foreach`, which torch's classes honour."""
-    kernel_options = {} if kernel == "auto" else {"foreach": kernel == "foreach"}
-    return load_custom_optimizer(optim)([{**group, **kernel_options} for group in groups], lr=optim.lr)
-
-
-def load_custom_optimizer(optim: CustomOptimConfig) -> Callable[..., torch.optim.Optimizer]:
-    """Import the custom optimizer class, bind its arguments, and test one step on a matrix and a vector.
-
-    Raises:
-        ConfigError: `bind_target` rejects the class, or the step fails, e.g. because it needs a closure or sparse
-            gradients.
-    """
-    reserved = {"params": "the model", "lr": "optim.lr", "weight_decay": "optim.weight_decay"}
-    factory = bind_target("optim", optim, base=torch.optim.Optimizer, reserved=reserved)
-    parameters = [torch.ones(shape, requires_grad=True) for shape in ([2, 2], [2])]
-    try:
-        optimizer = factory([{"params": [p], "weight_decay": 0.0} for p in parameters], lr=optim.lr)
-        for p in parameters:
-            p.grad = torch.ones_like(p)
-        optimizer.step()
-    except Exception as error:  # user code may raise anything
-        frame = traceback.extract_tb(error.__traceback__)[-1]
-        raise ConfigError(
-            f"optim.class_path={optim.class_path}: a test step failed with {type(error).__name__}: {error} "
-            f"({Path(frame.filename).name}, line {frame.lineno}). Fix the class or optim.init_args, or choose another "
-            "class."
-        ) from error
-    if optim.weight_decay and "weight_decay" not in optimizer.defaults:
-        raise ConfigError(
-            f"optim.weight_decay={optim.weight_decay:g}: {optim.class_path} does not support weight decay. "
-            "Set optim.weight_decay=0."
-        )
-    return factory
-
-
 OPTIMIZERS: dict[type, Callable[..., torch.optim.Optimizer]] = {
     AdamWConfig: build_adamw,
     AccumAdamWConfig: build_accum_adamw,
@@ -181,5 +209,8 @@ OPTIMIZERS: dict[type, Callable[..., torch.optim.Optimizer]] = {
     NorMuonConfig: build_matrix_optimizer,
     AnvilConfig: build_matrix_optimizer,
     SpeedrunOptimConfig: build_matrix_optimizer,
-    CustomOptimConfig: build_custom,
 }
+
+
+def load_custom_optimizer(optim: CustomOptimConfig) -> None:
+    plan_main_optimizer(optim, [])

@@ -63,8 +63,11 @@ def was_clipped(norm: Tensor, threshold: float | Tensor) -> Tensor:
 
 
 def is_fused_adamw(optimizer: torch.optim.Optimizer) -> bool:
-    """Check for torch's fused AdamW, which can scale gradients and skip a step on the device."""
-    return isinstance(optimizer, torch.optim.AdamW) and bool(optimizer.param_groups[0]["fused"])
+    """Check for torch's fused AdamW, which can scale gradients and skip a step on the device.
+
+    A subclass does not count, because its own code would see the unscaled gradients.
+    """
+    return type(optimizer) is torch.optim.AdamW and all(group["fused"] for group in optimizer.param_groups)
 
 
 def step_with_scaled_gradients(
@@ -80,11 +83,14 @@ def step_with_scaled_gradients(
         scale: A positive scalar on the same device. It causes no host synchronization.
         skip: A float32 scalar on the same device; 1 skips the step. Supported only by torch's fused AdamW.
     """
-    grad_scale = None
-    if is_fused_adamw(optimizer) and gradients[0].dtype == torch.float32:
+    grad_scale, is_fused = None, is_fused_adamw(optimizer)
+    if is_fused and gradients[0].dtype == torch.float32:
         grad_scale = scale.reciprocal().float()
     else:
         torch._foreach_mul_(gradients, scale.to(gradients[0].dtype))
+    if not is_fused:
+        optimizer.step()
+        return
     # These are the attributes that torch's GradScaler sets. The kernel divides the gradients by grad_scale.
     optimizer.grad_scale, optimizer.found_inf = grad_scale, skip  # type: ignore[attr-defined]
     optimizer.step()

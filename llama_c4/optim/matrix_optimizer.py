@@ -15,6 +15,7 @@ A bank is a parameter that stacks several matrices, [..., rows, columns]. Each o
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any, cast
 
 import torch
@@ -50,7 +51,8 @@ class MatrixOptimizer(torch.optim.Optimizer):
 
         Args:
             groups: Parameter groups. Each has a `role`: "matrix" (orthogonalized), "embedding" or "norm" (AdamW), or
-                "adam" (Adam with cautious weight decay; see `gated_adam`).
+                "adam" (Adam with cautious weight decay; see `gated_adam`). A matrix group with `is_transposed`
+                stores its matrices as [columns, rows].
             rule: Update rule for the groups with `role="matrix"`.
             adjust_lr: Shape factor, "original" or "match_rms_adamw".
             lr: Learning rate of the matrices. The schedule overwrites it in the groups before each step.
@@ -103,7 +105,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
         for entry, state, direction in zip(matrices, states, directions, strict=True):
             p, group = entry.parameter, entry.group
             lr, lr_ratio = group["lr"], group["lr_ratio"]
-            eta = lr * lr_ratio * self._shape_factor(p)
+            eta = lr * lr_ratio * self._shape_factor(p, group)
             mask = self._rule.decay_mask(p, direction, state)
             decay = lr * group["weight_decay"]
             if self._rule.scales_decay_by_step_size:
@@ -123,10 +125,10 @@ class MatrixOptimizer(torch.optim.Optimizer):
         For a bank, the value is a tensor with one entry per matrix.
         """
         groups = [group for group in self.param_groups if group["role"] == "matrix"]
-        return {p: group["lr_ratio"] * self._shape_factor(p) for group in groups for p in group["params"]}
+        return {p: group["lr_ratio"] * self._shape_factor(p, group) for group in groups for p in group["params"]}
 
-    def _shape_factor(self, p: Tensor) -> float:
-        rows, columns = p.shape[-2:]
+    def _shape_factor(self, p: Tensor, group: Mapping[str, Any]) -> float:
+        rows, columns = (p.mT if group.get("is_transposed") else p).shape[-2:]
         if self._adjust_lr == "original":
             return math.sqrt(max(1.0, rows / columns))
         return 0.2 * math.sqrt(max(rows, columns))

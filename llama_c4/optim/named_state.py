@@ -1,69 +1,128 @@
-"""Optimizer state keyed by parameter name: the checkpoint format, which is independent of the optimizer kernel.
+"""Optimizer state in checkpoints. The format is independent of the optimizer kernel.
 
-Parameter group options are not saved, because torch's `load_state_dict` would restore the `fused` and `foreach` flags
-of the machine that saved them. Hyperparameters come from the config instead, which the checkpoint identifies, and the
-learning rate comes from the schedule. Custom optimizers are an exception: their group options are saved, because some
-optimizers keep counters there.
+A built-in optimizer's state is keyed by parameter name. Its group options are not saved, because torch's
+`load_state_dict` would restore the `fused` and `foreach` flags of the machine that saved them. Hyperparameters come
+from the config instead, which the checkpoint identifies, and the learning rate comes from the schedule.
+
+A custom optimizer saves its own state dict; see `custom_state`. Older checkpoints hold it in the format of the built-in
+optimizers, with the group options added.
 """
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.instantiate import describe_exception
+from llama_c4.log import get_logger
+from llama_c4.optim.accum_adamw import AccumAdamW
+from llama_c4.optim.combined import CombinedOptimizer
+from llama_c4.optim.custom_state import build_codec, build_custom_state, load_custom_state
+from llama_c4.optim.group_lrs import LR_FACTOR
+from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.optim.sgd import Descent
+from llama_c4.optim.state_encoding import UnsupportedState
+
+logger = get_logger(__name__)
 
 RULE_KEYS = ("semantics", "window")
 """Group options that a saved state must match: the update rule's name and version, and AccumAdamW's window length."""
-UNSAVED_GROUP_KEYS = ("params", "lr", "foreach")
-"""Group options that are never saved, because they come from the model, the schedule and the machine."""
 
 
 def is_built_in(optimizer: torch.optim.Optimizer) -> bool:
-    """Check whether llama_c4 knows the update rule: torch's AdamW, or an optimizer with a `semantics` group option."""
-    return isinstance(optimizer, torch.optim.AdamW) or "semantics" in optimizer.param_groups[0]
+    """Check whether llama_c4 knows the update rule and the state. It does not know those of a subclass."""
+    return type(optimizer) in (torch.optim.AdamW, AccumAdamW, Descent, MatrixOptimizer)
 
 
 def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
-    """Return the class name, rule settings and per-parameter state. Only step counts are copied, to the CPU."""
+    """Return the class name, rule settings and state. Only step counts are copied, to the CPU.
+
+    If a custom optimizer's state cannot be saved, the result holds the reason instead, so that the checkpoint still
+    keeps the weights.
+    """
+    header = {"name": type(optimizer).__name__, "rule": get_rule_settings(optimizer)}
+    if isinstance(optimizer, CombinedOptimizer):
+        return header | {"members": [build_named_optimizer_state(member, model) for member in optimizer.members]}
+    if not is_built_in(optimizer):
+        try:
+            return header | build_custom_state(optimizer)
+        except Exception as error:  # user code may raise anything
+            reason = _describe_error(error)
+            _warn_unsaved(type(optimizer).__name__, reason)
+            return header | {"unsaved": reason}
     parameters = {
         name: {key: _to_cpu(value) if key == "step" else value for key, value in optimizer.state[p].items()}
         for name, p in model.named_parameters()
         if optimizer.state.get(p)
     }
-    saved: dict[str, Any] = {
-        "name": type(optimizer).__name__,
-        "rule": get_rule_settings(optimizer),
-        "parameters": parameters,
-    }
-    if not is_built_in(optimizer):
-        groups = optimizer.param_groups
-        saved["groups"] = [{key: group[key] for key in group if key not in UNSAVED_GROUP_KEYS} for group in groups]
-    return saved
+    return header | {"parameters": parameters}
+
+
+@cache  # warn once instead of at every checkpoint
+def _warn_unsaved(name: str, reason: str) -> None:
+    logger.warning(f"the state of {name} cannot be saved ({reason}); checkpoints keep the weights, but cannot resume")
+
+
+def _describe_error(error: Exception) -> str:
+    return str(error) if isinstance(error, UnsupportedState) else describe_exception(error)
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dict[str, Any]) -> None:
     """Load a state saved by the same kind of optimizer, keeping this optimizer's kernel, device and hyperparameters.
 
     Raises:
-        CheckpointError: The optimizer, rule, parameters or shapes differ. The optimizer is left unchanged.
+        CheckpointError: The optimizer, rule, parameters or shapes differ, or a custom optimizer's state is missing,
+            unsafe or rejected by its class. A built-in optimizer is left unchanged.
     """
-    actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, get_rule_settings(optimizer))
+    name = type(optimizer).__name__
+    actual, expected = (saved["name"], saved["rule"]), (name, get_rule_settings(optimizer))
     if actual != expected:
         raise CheckpointError(
             f"the checkpoint's optimizer is {actual[0]} {actual[1]}, but this run uses {expected[0]} {expected[1]}"
         )
+    if isinstance(optimizer, CombinedOptimizer):
+        for member, state in zip(optimizer.members, saved["members"], strict=True):
+            load_optimizer_state(member, model, state)
+    elif is_built_in(optimizer):
+        _load_by_name(optimizer, model, saved)
+    else:
+        try:
+            _load_custom(optimizer, model, saved)
+        except CheckpointError:
+            raise
+        except Exception as error:  # user code may raise anything
+            raise CheckpointError(
+                f"the checkpoint's state of {name} cannot be loaded: {_describe_error(error)}. Its weights can still "
+                "be evaluated. To train again from the start, use another run.name or delete the run folder."
+            ) from error
+
+
+def _load_custom(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dict[str, Any]) -> None:
+    if "unsaved" in saved:
+        raise UnsupportedState(f"it was not saved, because of this error: {saved['unsaved']}")
+    if "state_dict" in saved:
+        load_custom_state(optimizer, saved)
+        return
+    build_codec(optimizer).decode(saved, None, "optimizer")  # rejects anything that the older format could not hold
+    _load_by_name(optimizer, model, saved)
+    for group in optimizer.param_groups:
+        group[LR_FACTOR] = 1.0  # runs in the older format train all groups with one learning rate
+
+
+def _load_by_name(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dict[str, Any]) -> None:
     parameters = dict(model.named_parameters())
     for name, state in saved["parameters"].items():
-        _check_shapes(name, state if isinstance(optimizer, torch.optim.AdamW) else {}, parameters.get(name))
-    groups = optimizer.state_dict()["param_groups"]
-    for group, saved_group in zip(groups, saved.get("groups", []), strict=False):
+        _check_shapes(name, state if type(optimizer) is torch.optim.AdamW else {}, parameters.get(name))
+    state_dict = optimizer.state_dict()
+    for group, saved_group in zip(state_dict["param_groups"], saved.get("groups", []), strict=False):
         group |= _clone_tensors(saved_group)
     indices = {p: i for i, p in enumerate(p for group in optimizer.param_groups for p in group["params"])}
     states = {indices[parameters[name]]: _clone_tensors(state) for name, state in saved["parameters"].items()}
-    optimizer.load_state_dict({"state": states, "param_groups": groups})
+    optimizer.load_state_dict(state_dict | {"state": states})
     for name, state in saved["parameters"].items():
         loaded = optimizer.state[parameters[name]]
         for key, value in state.items():
@@ -84,7 +143,8 @@ def _check_shapes(name: str, state: dict[str, Any], p: Tensor | None) -> None:
 
 def get_rule_settings(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Return the optimizer's values for the `RULE_KEYS` that it has."""
-    return {key: optimizer.param_groups[0][key] for key in RULE_KEYS if key in optimizer.param_groups[0]}
+    group = optimizer.param_groups[0]
+    return {key: group[key] for key in RULE_KEYS if key in group and type(group[key]) in (str, int, float)}
 
 
 def _to_cpu(value: Any) -> Any:

@@ -1,25 +1,27 @@
 """One local optimizer for each of N workers (model replicas) in simulated decentralized training.
 
-Each optimizer updates one row of the arena, the workers' flat [N, D] parameter buffer. A row is treated as two flat
-parameters, with and without weight decay, so a step takes two tensor updates per worker regardless of the model's
-structure. The optimizer classes are the same as for a single model. Their moments are views of separate [N, D] buffers
-("storages") with the arena's layout, and are never averaged between workers. Hyperparameters may differ per worker.
+Each optimizer updates one row of the arena, the workers' flat [N, D] parameter buffer. Adjacent tensors of one
+parameter group are treated as one flat parameter, so by default a step takes two tensor updates per worker, with and
+without weight decay. The optimizer classes are the same as for a single model. Their moments are views of separate [N,
+D] buffers ("storages") with the arena's layout, and are never averaged between workers. Hyperparameters may differ per
+worker.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, groupby, pairwise
 from typing import Any, Protocol, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import AccumAdamWConfig, AdamWConfig, MomentumConfig, OptimConfig, SGDConfig
-from llama_c4.config.workers import require_scalar, select_worker
-from llama_c4.optim.build import OPTIMIZERS, ParamGroups, set_lr
+from llama_c4.config.workers import select_worker
+from llama_c4.optim.build import BuiltInPlan, ParamGroups, plan_optimizers
 from llama_c4.optim.clipping import step_with_scaled_gradients
+from llama_c4.optim.group_lrs import set_lr
 from llama_c4.optim.named_state import get_rule_settings
 
 MOMENT_KEYS: dict[type, tuple[str, ...]] = {
@@ -44,6 +46,10 @@ class _Arena(Protocol):
     """The part of `model.arena.Arena` that this module uses."""
 
     @property
+    def model(self) -> nn.Module: ...
+    @property
+    def layout(self) -> Any: ...
+    @property
     def num_workers(self) -> int: ...
     @property
     def parameters(self) -> Tensor: ...
@@ -58,35 +64,36 @@ class LocalOptimizers:
         storages: The [N, D] storage of each moment, by state key.
     """
 
-    def __init__(self, optim: OptimConfig, arena: _Arena, *, decayed: int, kernel: str) -> None:
+    def __init__(self, optim: OptimConfig, arena: _Arena, *, kernel: str, decayed: int = 0) -> None:
         """Create the optimizers.
 
         Args:
             optim: Hyperparameters. List values have one entry per worker.
             arena: Parameters and gradients, which are updated in place.
-            decayed: Weight decay applies only to the columns [0, decayed).
             kernel: `auto`, `fused`, `foreach` or `plain`.
         """
         self.storages = {name: torch.zeros_like(arena.parameters) for name in MOMENT_KEYS[type(optim)]}
         self._parameters, self._gradients = arena.parameters, arena.gradients
         self._initial_step = INITIAL_STEP[type(optim)]
-        self._column_ranges = (slice(0, decayed), slice(decayed, arena.parameters.shape[1]))
         self._optimizers = [self._build(optim, arena, worker, kernel) for worker in range(arena.num_workers)]
 
     def _build(self, optim: OptimConfig, arena: _Arena, worker: int, kernel: str) -> torch.optim.Optimizer:
-        worker_config = select_worker(optim, worker)
+        (plan,) = plan_optimizers(select_worker(optim, worker), arena.model)
+        assert isinstance(plan, BuiltInPlan)  # guaranteed by config validation
+        indices = {info.name: index for index, group in enumerate(plan.groups) for info in group.members}
+        starts: list[int] = []
         groups: ParamGroups = []
-        for columns, weight_decay in zip(
-            self._column_ranges, (require_scalar(worker_config.weight_decay), 0.0), strict=True
-        ):
+        for index, names in groupby(arena.layout.slices, key=indices.__getitem__):
+            starts.append(arena.layout.slices[next(names)].offset)
+            groups.append(plan.resolve_options(plan.groups[index]))
+        column_ranges = [slice(*bounds) for bounds in pairwise((*starts, arena.layout.width))]
+        for columns, group in zip(column_ranges, groups, strict=True):
             row = arena.parameters[worker, columns].detach()
             row.grad = arena.gradients[worker, columns]
-            groups.append({"params": [row], "weight_decay": weight_decay})
-        groups = [group for group in groups if group["params"][0].numel()]
-        is_on_cuda = arena.parameters.is_cuda
-        optimizer = OPTIMIZERS[type(worker_config)](groups, worker_config, kernel, is_on_cuda)
+            group["params"] = [row]
+        optimizer = plan.build_on(groups, kernel, is_on_cuda=arena.parameters.is_cuda)
         step_device = arena.parameters.device if optimizer.param_groups[0].get("fused") else torch.device("cpu")
-        for columns, group in zip(self._column_ranges, optimizer.param_groups, strict=False):
+        for columns, group in zip(column_ranges, optimizer.param_groups, strict=True):
             moments = {name: storage[worker, columns] for name, storage in self.storages.items()}
             optimizer.state[group["params"][0]] = {"step": self._initial_step(step_device), **moments}
         return optimizer

@@ -1,4 +1,4 @@
-"""Parameter groups: which parameters get weight decay, and which are orthogonalized by Muon-style optimizers."""
+"""Default parameter groups: which parameters get weight decay, and which a Muon-style optimizer orthogonalizes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
@@ -19,11 +18,13 @@ from llama_c4.config.schema import (
     NorMuonConfig,
     SpeedrunOptimConfig,
 )
+from llama_c4.optim.group_selection import Group
+from llama_c4.optim.roles import ParameterInfo
 
 LAYER_PREFIX = "layers."
 """Name prefix of the parameters in transformer layers."""
 DOWN_PROJECTION_SUFFIX = "ffn.w_down.weight"
-"""Name suffix of the down projections."""
+"""Name suffix of Llama's down projections."""
 ADAM_TABLE_ENTRIES = {
     "mudd_w1": "mudd",
     "mudd_w2": "mudd",
@@ -42,73 +43,74 @@ A parameter without a listed suffix uses the entry that has the same name as the
 """
 
 
-def build_param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any]]:
-    """Split the parameters into groups with and without weight decay, preserving their order.
+def build_param_groups(parameters: Sequence[ParameterInfo], *, weight_decay: float) -> list[Group]:
+    """Split the parameters into a group with weight decay and one without, preserving their order.
 
     Parameters with two or more dimensions get weight decay. A tied tensor is a single parameter, so it decays once.
     `ArenaLayout` applies the same rule to each worker in simulated decentralized training.
-
-    Returns:
-        The non-empty groups, in the format of `torch.optim`.
     """
-    parameters = list(model.parameters())
-    decayed = [p for p in parameters if p.dim() >= 2]
-    others = [p for p in parameters if p.dim() < 2]
-    groups = [{"params": decayed, "weight_decay": weight_decay}, {"params": others, "weight_decay": 0.0}]
-    return [group for group in groups if group["params"]]
+    return [
+        Group(tuple(info for info in parameters if len(info.shape) >= 2), {"weight_decay": weight_decay}),
+        Group(tuple(info for info in parameters if len(info.shape) < 2), {"weight_decay": 0.0}),
+    ]
 
 
-def build_matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str, Any]]:
+def build_matrix_groups(
+    parameters: Sequence[ParameterInfo], banks: Mapping[str, Sequence[float]], optim: MatrixConfig
+) -> list[Group]:
     """Build the parameter groups of a Muon-style optimizer.
 
-    Layer matrices and `model.banks` (parameters that stack several matrices) are orthogonalized. Banks use the model's
-    per-matrix learning-rate ratios. The other parameters use AdamW, or the per-parameter Adam settings in `optim.adam`.
-    Every group has a `role` (matrix, embedding, norm or adam), an `lr_ratio` and a `weight_decay`.
+    Parameters with the role `matrix` are orthogonalized. The others use AdamW, or the per-parameter Adam settings in
+    `optim.adam`. Every group has the options `role` (matrix, embedding, norm or adam), `lr_ratio` and `weight_decay`.
+
+    Args:
+        banks: The per-matrix learning-rate ratios of each parameter that stacks several matrices.
 
     Raises:
-        ConfigError: A model without banks has a parameter with more than two dimensions, the model has no matrices, or
-            `optim.adam` has no entry for a parameter.
+        ConfigError: The model has no matrices, or `optim.adam` has no entry for a parameter.
     """
-    banks: Mapping[str, Sequence[float]] = getattr(model, "banks", {})
-    matrices: list[Tensor] = []
-    down_projections: list[Tensor] = []
-    others: dict[str, Tensor] = {}
+    if not any(info.role == "matrix" for info in parameters):
+        raise ConfigError(
+            f"optim={optim.name}: the model has no trainable matrix other than its embedding and head. Set optim=adamw."
+        )
+    matrices = [info for info in parameters if info.role == "matrix" and info.name not in banks]
+    down_projections = _find_down_projections(parameters)
+    shared = {"role": "matrix", "weight_decay": optim.weight_decay}
     groups = [
-        {"params": matrices, "lr_ratio": 1.0},
-        {"params": down_projections, "lr_ratio": optim.down_lr_ratio},
+        Group(
+            tuple(i for i in matrices if (i in down_projections, i.is_transposed) == (is_down, is_transposed)),
+            shared | {"lr_ratio": optim.down_lr_ratio if is_down else 1.0, "is_transposed": is_transposed},
+        )
+        for is_down in (False, True)
+        for is_transposed in (False, True)
     ]
-    for name, p in model.named_parameters():
-        if name in banks:
-            ratios = torch.tensor(banks[name], dtype=p.dtype, device=p.device)
-            groups.append({"params": [p], "lr_ratio": ratios.view(*p.shape[:-2], 1, 1)})
-        elif p.dim() > 2 and not banks:
-            raise ConfigError(f"optim={optim.name}: expected matrices, but {name} has shape {tuple(p.shape)}")
-        elif p.dim() == 2 and name.startswith(LAYER_PREFIX):
-            (down_projections if name.endswith(DOWN_PROJECTION_SUFFIX) else matrices).append(p)
-        else:
-            others[name] = p
-    if not matrices and not down_projections and not banks:
-        raise ConfigError(f"optim={optim.name}: the model has no matrix in {LAYER_PREFIX}*. Set optim=adamw.")
-    groups = [group | {"role": "matrix", "weight_decay": optim.weight_decay} for group in groups]
-    groups += (
-        _build_table_groups(others, optim.adam)
-        if isinstance(optim, SpeedrunOptimConfig)
-        else _adamw_groups(others, optim)
-    )
-    return [group for group in groups if group["params"]]
+    for info in parameters:
+        if info.name in banks:
+            ratios = torch.tensor(banks[info.name], dtype=info.parameter.dtype, device=info.parameter.device)
+            groups.append(Group((info,), shared | {"lr_ratio": ratios.view(*info.shape[:-2], 1, 1)}))
+    others = [info for info in parameters if info.role != "matrix"]
+    if isinstance(optim, SpeedrunOptimConfig):
+        return groups + _build_table_groups(others, optim.adam)
+    return groups + _build_adamw_groups(others, optim)
 
 
-def _adamw_groups(
-    parameters: Mapping[str, Tensor], optim: MuonConfig | NorMuonConfig | AnvilConfig
-) -> list[dict[str, Any]]:
+def _find_down_projections(parameters: Sequence[ParameterInfo]) -> set[ParameterInfo]:
+    """Find the MLPs' output matrices: by name in a Llama, or else those that reduce to the embedding's width."""
+    if named := {info for info in parameters if info.name.endswith(DOWN_PROJECTION_SUFFIX)}:
+        return named
+    sizes = {i: i.shape[::-1] if i.is_transposed else i.shape for i in parameters if i.role == "matrix"}
+    widths = {info.shape[-1] for info in parameters if info.role in ("embedding", "head")}
+    return {info for info, (*_, outputs, inputs) in sizes.items() if outputs in widths and inputs > outputs}
+
+
+def _build_adamw_groups(
+    parameters: Sequence[ParameterInfo], optim: MuonConfig | NorMuonConfig | AnvilConfig
+) -> list[Group]:
     """Build the AdamW groups: embeddings and heads (two or more dimensions) with weight decay, norms without."""
-    embeddings, norms = (
-        [p for p in parameters.values() if (p.dim() >= 2) is is_embedding] for is_embedding in (True, False)
-    )
-    decay = optim.embedding.weight_decay
+    decayed, others = build_param_groups(parameters, weight_decay=optim.embedding.weight_decay)
     return [
-        {"role": "embedding", "params": embeddings, "weight_decay": decay, **_adamw_options(optim.embedding)},
-        {"role": "norm", "params": norms, "weight_decay": 0.0, **_adamw_options(optim.norms)},
+        Group(decayed.members, {**decayed.options, "role": "embedding", **_adamw_options(optim.embedding)}),
+        Group(others.members, {**others.options, "role": "norm", **_adamw_options(optim.norms)}),
     ]
 
 
@@ -116,27 +118,25 @@ def _adamw_options(config: NormsAdamWConfig) -> dict[str, Any]:
     return {"lr_ratio": config.lr_ratio, "betas": (config.beta1, config.beta2), "eps": config.eps}
 
 
-def _build_table_groups(parameters: Mapping[str, Tensor], table: AdamTableConfig) -> list[dict[str, Any]]:
+def _build_table_groups(parameters: Sequence[ParameterInfo], table: AdamTableConfig) -> list[Group]:
     """Build one group for each entry of `optim.adam` that is in use."""
     entries = {
-        name: next((entry for suffix, entry in ADAM_TABLE_ENTRIES.items() if name.endswith(suffix)), name)
-        for name in parameters
+        info: next((entry for suffix, entry in ADAM_TABLE_ENTRIES.items() if info.name.endswith(suffix)), info.name)
+        for info in parameters
     }
     if unknown := [
-        name for name, entry in entries.items() if not isinstance(getattr(table, entry, None), AdamGroupConfig)
+        info.name for info, entry in entries.items() if not isinstance(getattr(table, entry, None), AdamGroupConfig)
     ]:
         raise ConfigError(f"optim=speedrun: optim.adam has no entry for {', '.join(unknown)}. Set optim=anvil.")
     groups = []
     for entry in dict.fromkeys(entries.values()):
         config: AdamGroupConfig = getattr(table, entry)
-        groups.append(
-            {
-                "role": "adam",
-                "params": [parameters[name] for name in parameters if entries[name] == entry],
-                "lr_ratio": table.lr_ratio * config.lr_ratio,
-                "betas": (config.beta1, config.beta2),
-                "eps": table.eps,
-                "weight_decay": config.weight_decay,
-            }
-        )
+        options = {
+            "role": "adam",
+            "lr_ratio": table.lr_ratio * config.lr_ratio,
+            "betas": (config.beta1, config.beta2),
+            "eps": table.eps,
+            "weight_decay": config.weight_decay,
+        }
+        groups.append(Group(tuple(info for info in parameters if entries[info] == entry), options))
     return groups

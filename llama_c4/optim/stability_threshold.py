@@ -34,6 +34,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.optim.named_state import is_built_in
 from llama_c4.optim.sgd import Descent
 
 THRESHOLDS: dict[str, Callable[[float], float]] = {
@@ -49,7 +50,7 @@ def compute_stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequen
     """Compute the diagonal of S for the current optimizer state, flattened and concatenated in parameter order, [D].
 
     An entry is 0 if AdamW's second moment v is still 0 (e.g. for an unseen token), or if the parameter is
-    orthogonalized or not optimized. A zero excludes that element from S H S. AdamW entries are NaN until two updates
+    orthogonalized, frozen or unused. A zero excludes that element from S H S. AdamW entries are NaN until two updates
     are complete. Before that, v is missing or is the square of a single gradient, whose smallest elements would make
     any curvature look huge.
 
@@ -70,7 +71,7 @@ def compute_preconditioner_factor(
         by this scalar. Otherwise the diagonal of P^-1/2, [D], with 0 and NaN as in `compute_stability_scale`. None if
         the optimizer has no preconditioner.
     """
-    if not isinstance(optimizer, MatrixOptimizer | torch.optim.AdamW):
+    if type(optimizer) not in (MatrixOptimizer, torch.optim.AdamW):
         return None
     factors = list(_iter_scale_factors(optimizer, parameters))
     ratios = {ratio for ratio, _ in factors if ratio is not None}
@@ -86,10 +87,14 @@ def _iter_scale_factors(
 ) -> Iterator[tuple[float | None, Tensor]]:
     """Yield (lr / threshold, 1 / preconditioner) for each parameter, or (None, 0) if it is excluded from S."""
     groups = {id(p): group for group in optimizer.param_groups for p in group["params"]}
+    steps = {id(p): float(optimizer.state.get(p, {}).get("step", 0)) for p in parameters if is_built_in(optimizer)}
+    is_past_start = max(steps.values(), default=0) >= 2  # then a parameter with fewer steps is rarely or never used
     for p in parameters:
         group = groups.get(id(p))
         match optimizer:
-            case _ if group is None:
+            case _ if not is_built_in(optimizer):
+                raise ValueError(f"no edge of stability is known for {type(optimizer).__name__}")
+            case _ if group is None or (is_past_start and steps[id(p)] < (1 if isinstance(optimizer, Descent) else 2)):
                 yield None, torch.zeros_like(p)
             case Descent() if (variant := group["semantics"].split("/")[0]) in THRESHOLDS:
                 yield group["lr"] / THRESHOLDS[variant](group["momentum"]), torch.ones_like(p)

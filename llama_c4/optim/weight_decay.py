@@ -18,8 +18,8 @@ def compute_decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[n
         One rate per parameter. None if weight decay is masked element-wise (NorMuon, ANVIL, `optim=speedrun`) or is
         applied by a custom optimizer.
     """
-    if not is_built_in(optimizer) and any(group["weight_decay"] for group in optimizer.param_groups):
-        return None
+    if not is_built_in(optimizer):
+        return None if any(group.get("weight_decay") for group in optimizer.param_groups) else [0.0] * len(parameters)
     rates: dict[int, float] = {}
     for group in optimizer.param_groups:
         ratio = group.get("lr_ratio", 1.0)
@@ -30,4 +30,4 @@ def compute_decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[n
         elif group.get("role") == "adam" and group["weight_decay"]:
             return None
         rates |= dict.fromkeys(map(id, group["params"]), group["lr"] * ratio * group["weight_decay"])
-    return [rates.get(id(p), 0.0) for p in parameters]
+    return [rates.get(id(p), 0.0) if optimizer.state.get(p) else 0.0 for p in parameters]

@@ -50,11 +50,12 @@ from llama_c4.run.build import (
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.stop_signals import Stop
-from llama_c4.trainer.engine import Probe, Recorder
+from llama_c4.trainer.engine import Probe, Record, Recorder
 from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.reproducibility import MicroBatchWriter
-from llama_c4.training_plan import TrainingPlan
+from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
 class Trainable(Protocol):
@@ -146,9 +147,27 @@ def build_probes(
         probes.append(ForwardConsistencyProbe(forward_passes, shared.plan, tolerance=tolerance, log=log))
     if isinstance(engine, FullBatchEngine):
         probes.append(MicroBatchWriter(run_dir, engine))
+    if isinstance(engine, SingleModelEngine):
+        probes = [_RestoringProbe(probe, engine) for probe in probes]
     if recorder is not None:
         probes.append(recorder)
     return probes
+
+
+@dataclass(frozen=True)
+class _RestoringProbe:
+    """Gives the model its training weights back after a probe, because the dynamics recorder measures those."""
+
+    probe: Probe
+    engine: SingleModelEngine
+
+    def should_measure(self, update: Update) -> bool:
+        return self.probe.should_measure(update)
+
+    def measure(self, engine: Any, progress: Progress) -> Record | None:
+        record = self.probe.measure(engine, progress)
+        self.engine.use_training_weights()
+        return record
 
 
 def build_dynamics_recorder(
@@ -161,7 +180,7 @@ def build_dynamics_recorder(
     """
     if isinstance(engine, PackedEngine) or not (list_measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
-    runtime, model, files = shared.runtime, cast("LanguageModel", engine.evaluation_model()), DynamicsFiles(run_dir)
+    runtime, model, files = shared.runtime, cast("LanguageModel", engine.model), DynamicsFiles(run_dir)
     names = [name for name, _ in model.named_parameters()]
     if unknown := [name for name in config.dynamics.files_without if name not in names]:
         raise ConfigError(

@@ -4,6 +4,7 @@ Small models are bound by kernel launch overhead, which a graph reduces to a sin
 and static memory, so batches, learning rates and results are copied in and out. Nearly all updates can be replayed. An
 update runs without the graph if it has a smaller batch, contains ignored labels or was interrupted midway. If the graph
 contains the optimizer step, an update with active measurement hooks (an `UpdateObserver`) also runs without the graph.
+So does every update while the model has a hook, which a replay would skip.
 
 A graph contains all micro-steps of an update. It also contains clipping, gossip averaging and the optimizer step if
 these need no host synchronization, which requires torch's fused AdamW. In decentralized training, the sequence of
@@ -20,10 +21,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
+from llama_c4.model.hooks import has_hooks, module_fingerprint
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.optimizer_step import get_active_observer
@@ -63,6 +65,7 @@ class GraphRunner:
     def __init__(self, device: torch.device, capture_fn: Capture) -> None:
         self._capture, self.has_failed = capture_fn, False
         self.log: Callable[[str], None] | None = None
+        self._fingerprint: tuple[object, ...] = ()
         self._side_stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self.reset()
 
@@ -75,6 +78,13 @@ class GraphRunner:
         self._static_inputs: list[Batch] = []
         self._warmup_calls: defaultdict[tuple[torch.Size, ...], list[int | None]] = defaultdict(list)
         self._replays: dict[int | None, Callable[[], None]] = {}
+
+    def can_replay(self, model: nn.Module) -> bool:
+        """Check that the model has no hook. If a module was replaced since the last call, drop the graphs."""
+        if (fingerprint := module_fingerprint(model)) != self._fingerprint:
+            self._fingerprint = fingerprint
+            self.reset()
+        return not has_hooks(model, parameters=True)
 
     def replay(self, batches: Sequence[Batch], fn: Callable[[Sequence[Batch]], Any], key: int | None = 0) -> Any:
         """Run `fn` on the batches by replaying its graph. The graph is captured after `WARMUP_RUNS` eager calls.
@@ -166,7 +176,7 @@ class GraphedEngine(AccumulatingEngine):
         super().__init__(*args, **kwargs)
 
         def capture_with_optimizer(fn: Callable[[], None], pool: Any) -> Callable[[], None]:
-            groups = list(self.param_groups())
+            groups = [] if self.divergence_check.skip is None else list(self.param_groups())  # those in the graph
             for group in groups:
                 group["capturable"] = True
             try:
@@ -204,7 +214,8 @@ class GraphedEngine(AccumulatingEngine):
         """
         graph_key, step_scalars = self.graph_key(update), self.step_scalars(lr, update)
         is_observed = graph_key is not None and get_active_observer(self.observer, update) is not None
-        results = None if self.is_mid_update or is_observed else self._try_replay(graph_key, step_scalars, update)
+        is_replayable = not (self.is_mid_update or is_observed) and self._can_replay()
+        results = self._try_replay(graph_key, step_scalars, update) if is_replayable else None
         if results is None:
             self.flush_pending()
             return super().step(step_scalars, update)
@@ -215,6 +226,10 @@ class GraphedEngine(AccumulatingEngine):
         loss, norm, clipped = (result.clone() for result in results)
         self.divergence_check.defer(update, loss, norm, step_scalars[: loss.numel()])
         return self.build_outcome(update, loss, norm, clipped)
+
+    def _can_replay(self) -> bool:
+        """Check that a replay would skip no user code."""
+        raise NotImplementedError
 
     def _try_replay(self, graph_key: int | None, step_scalars: Sequence[float], update: Update) -> Any:
         """Replay the queued micro-steps and, unless `graph_key` is None, the optimizer step.
@@ -261,9 +276,15 @@ class GraphedEngine(AccumulatingEngine):
 class GraphedSyncEngine(GraphedEngine, SyncEngine):
     """Synchronous engine that replays updates from a CUDA graph."""
 
+    def _can_replay(self) -> bool:
+        return self.before_optimizer_step is None and self.graph_runner.can_replay(self.model)
+
 
 class GraphedPackedEngine(GraphedEngine, PackedEngine):
     """Decentralized-training engine that replays updates from one CUDA graph per mixing matrix."""
+
+    def _can_replay(self) -> bool:
+        return self.graph_runner.can_replay(self.arena.model)
 
 
 class GraphedFullBatchEngine(FullBatchEngine):
@@ -278,12 +299,12 @@ class GraphedFullBatchEngine(FullBatchEngine):
         super().__init__(*args, **kwargs)
         self.graph_runner = GraphRunner(self._runtime.device, record)
 
-    def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
+    def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Compute the loss sum and the gradients, by graph replay if possible."""
         compute_eagerly = super().compute_gradients
-        results: tuple[Tensor, Sequence[Tensor]] | None = self.graph_runner.replay(
-            [batch], lambda batches: compute_eagerly(*batches)
-        )
+        results: tuple[Tensor, Sequence[Tensor | None]] | None = None
+        if self.graph_runner.can_replay(self.model):
+            results = self.graph_runner.replay([batch], lambda batches: compute_eagerly(*batches))
         if results is None:
             with self.graph_runner.use_side_stream():
                 return compute_eagerly(batch)

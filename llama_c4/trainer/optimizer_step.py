@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -12,9 +13,10 @@ from torch import Tensor, nn
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
-from llama_c4.optim.build import set_lr
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
-from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.evaluation_weights import EvaluationWeights
+from llama_c4.optim.group_lrs import set_lr
+from llama_c4.optim.named_state import build_named_optimizer_state, is_built_in, load_optimizer_state
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome, UpdateObserver
@@ -58,6 +60,7 @@ class SingleModelEngine(AccumulatingEngine):
                 is compiled.
         """
         self._model, self._optimizer, self._runtime = model, optimizer, runtime
+        self._evaluation_weights = EvaluationWeights(optimizer)
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer)
         self.loss_function = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
@@ -65,6 +68,7 @@ class SingleModelEngine(AccumulatingEngine):
 
     def compute_loss(self, batch: Batch) -> Tensor:
         """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over tokens."""
+        self.use_training_weights()
         with self._runtime.autocast():
             loss_sum: Tensor = self.loss_function(batch.tokens, batch.targets)
         return loss_sum
@@ -87,6 +91,7 @@ class SingleModelEngine(AccumulatingEngine):
         (lr,) = lrs
         if num_targets == 0:
             raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
+        self.use_training_weights()
         divisor = num_targets
         if self.before_optimizer_step is not None:
             set_lr(self._optimizer, lr)
@@ -100,13 +105,20 @@ class SingleModelEngine(AccumulatingEngine):
             observer.before_step(update, torch._foreach_div(gradients, divisor), float(lr), float(loss))
         set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
-        step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
+        with self._limit_compilation():
+            step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
         clipped = was_clipped(norm, self._max_norm)
         del gradients
         self.clear()
         if observer is not None:
             observer.after_step(update)
         return self.build_outcome(update, loss, norm, clipped)
+
+    def _limit_compilation(self) -> AbstractContextManager[Any]:
+        """Keep a custom optimizer eager if the run is not compiled. heavyball would compile for minutes on a CPU."""
+        if self._runtime.compile_mode is not None or is_built_in(self._optimizer):
+            return nullcontext()
+        return torch.compiler.set_stance("force_eager")
 
     def _call_hook(self, hook: Callable[[Update], None], update: Update, num_targets: int) -> int:
         """Call the hook with mean gradients. Return the number by which the gradients still have to be divided."""
@@ -137,7 +149,12 @@ class SingleModelEngine(AccumulatingEngine):
     @property
     def model(self) -> nn.Module:
         """The model with its training weights."""
+        self.use_training_weights()
         return self._model
+
+    def use_training_weights(self) -> None:
+        """Give the model its training weights, in case `evaluation_model` has replaced them."""
+        self._evaluation_weights.deactivate()
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -145,8 +162,13 @@ class SingleModelEngine(AccumulatingEngine):
         return self._optimizer
 
     def evaluation_model(self) -> nn.Module:
-        """Return the model being trained."""
+        """Return the model being trained, with the optimizer's evaluation weights if it has any (schedule-free).
+
+        The model keeps those weights until `use_training_weights` is called, which every other use of the engine does.
+        """
         self.divergence_check.raise_if_diverged()
+        with self._limit_compilation():
+            self._evaluation_weights.activate()
         return self._model
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
@@ -154,15 +176,20 @@ class SingleModelEngine(AccumulatingEngine):
         return iter(())
 
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
-        return {
-            "model": self._model.state_dict(),
+        evaluation_state = {}
+        if self._evaluation_weights.are_separate:
+            evaluation_state["evaluation_model"] = self.evaluation_model().state_dict()
+        return evaluation_state | {
+            "model": self.model.state_dict(),
             "optimizer": build_named_optimizer_state(self._optimizer, self._model),
             "accumulated": accumulated,
         }
 
     def _load_model_and_optimizer(self, state: dict[str, Any]) -> None:
         """Load model and optimizer from a validated state, and clear the accumulated gradient and loss."""
-        load_optimizer_state(self._optimizer, self._model, state["optimizer"])
+        self.use_training_weights()
+        with self._limit_compilation():
+            load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
         self.divergence_check.reset()
         self.clear()

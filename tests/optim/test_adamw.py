@@ -11,7 +11,6 @@ from torch import Tensor
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
-from llama_c4.optim.param_groups import build_param_groups
 from tests.tiny_training import TinyModel, accum_adamw, adamw
 
 KERNELS = ["auto", "fused", "foreach", "plain"]
@@ -62,7 +61,7 @@ def test_every_kernel_equals_the_equations(kernel: str) -> None:
 
 def test_matrices_decay_once_and_norm_scales_do_not() -> None:
     model = TinyModel()
-    decayed, others = build_param_groups(model, weight_decay=0.1)
+    decayed, others = build_optimizer(adamw(), model, kernel="plain").param_groups
     assert [p.shape for p in decayed["params"]] == [(17, 8), (8, 8)] and decayed["weight_decay"] == 0.1
     assert [p.shape for p in others["params"]] == [(8,)] and others["weight_decay"] == 0.0
 

@@ -42,7 +42,7 @@ def has_kernel(name: str, kernel: str) -> bool:
 
 
 def test_every_configured_optimizer_has_a_builder_and_a_reference() -> None:
-    assert set(OPTIMIZERS) == set(VARIANTS.values()) and set(BUILT_IN) <= set(REFERENCES) <= set(NAMES)
+    assert set(OPTIMIZERS) == {VARIANTS[name] for name in BUILT_IN} and set(BUILT_IN) <= set(REFERENCES) <= set(NAMES)
 
 
 @pytest.mark.parametrize("kernel", KERNELS)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import get_args
 
 from llama_c4.config.formatting import format_value
+from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import (
     AdamWConfig,
     C4FilesConfig,
@@ -38,8 +39,9 @@ from llama_c4.config.schema import (
     TrainerConfig,
     WsdConfig,
 )
-from llama_c4.config.validation.custom_rules import check_custom_parts
+from llama_c4.config.validation.custom_rules import check_custom_parts, list_single_model_parts
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
+from llama_c4.config.validation.group_rules import check_param_groups
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
     check_mixing,
@@ -329,6 +331,10 @@ def list_cuda_graph_obstacles(config: RunConfig) -> Iterator[str]:
         f"CUDA graphs need a single process, but runtime.processes={runtime.processes}": runtime.processes > 1,
         f"runtime.compile_mode={runtime.compile_mode} already uses CUDA graphs": has_compiler_graphs,
     }
+    reasons |= {f"a replay would skip the Python code of {part}": True for part in list_single_model_parts(config)}
+    if runtime.cuda_graph == "auto":  # a custom optimizer steps outside the graph, so most work if the user asks for it
+        others = (path for path in list_optimizer_classes(config.optim) if not path.startswith("torch.optim."))
+        reasons |= {f"{path} may keep gradients, which the next replay would overwrite": True for path in others}
     return (reason for reason, applies in reasons.items() if applies)
 
 
@@ -466,6 +472,7 @@ RULES = (
     check_cuda_graph,
     check_data_parallel,
     check_matrix_optimizer,
+    check_param_groups,
     check_loader,
     check_data_source,
     check_custom_parts,

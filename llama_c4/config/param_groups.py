@@ -1,0 +1,38 @@
+"""Query `optim.groups` without importing torch."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from llama_c4.config.schema import CustomOptimConfig, OptimConfig, ParamGroupConfig
+
+T = TypeVar("T")
+
+
+def get_reference_lr(optim: OptimConfig) -> float:
+    """Return the peak of the run's learning rate, which the schedule multiplies and the logs show.
+
+    This is `optim.lr`, or its largest entry. If that is 0, it is the largest `lr` of a parameter group.
+    """
+    peak = max(optim.lr) if isinstance(optim.lr, tuple) else optim.lr
+    return peak or max((group.lr or 0.0 for group in optim.groups.values()), default=0.0)
+
+
+def list_optimizer_classes(optim: OptimConfig) -> list[str]:
+    """List the import paths of the custom optimizer and of the groups' optimizers."""
+    paths = [optim.class_path] if isinstance(optim, CustomOptimConfig) else []
+    return paths + [group.class_path for group in optim.groups.values() if group.class_path is not None]
+
+
+def list_roles(name: str, group: ParamGroupConfig) -> tuple[str, ...]:
+    """List the roles that a group selects. A group with only a pattern has none."""
+    return (name,) if group.role is None and group.pattern is None else _to_tuple(group.role)
+
+
+def list_patterns(group: ParamGroupConfig) -> tuple[str, ...]:
+    """List the name patterns that a group selects."""
+    return _to_tuple(group.pattern)
+
+
+def _to_tuple(value: T | tuple[T, ...] | None) -> tuple[T, ...]:
+    return () if value is None else value if isinstance(value, tuple) else (value,)

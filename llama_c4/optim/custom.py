@@ -1,0 +1,213 @@
+"""Construction of custom optimizers: `optim._target_`, and the `_target_` of a parameter group."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.instantiate import BoundTarget, bind_target, import_target
+from llama_c4.config.param_groups import get_reference_lr
+from llama_c4.config.schema import CustomClass, CustomOptimConfig, OptimConfig
+from llama_c4.config.workers import require_scalar
+from llama_c4.optim.evaluation_weights import has_modes, preserve_rng_state
+from llama_c4.optim.group_lrs import LR_FACTOR
+from llama_c4.optim.group_selection import Group
+
+MUON_FLAG = "use_muon"
+"""The group option by which many Muon classes choose between Muon and their own AdamW."""
+MUON_ADAMW = CustomClass(class_path="torch.optim.AdamW", init_args={"betas": [0.9, 0.95]})
+"""The optimizer for the parameters that torch's Muon cannot or should not update."""
+MUON_ADAMW_LR_RATIO = 0.35
+"""Its learning rate relative to Muon's, as in modded-nanogpt (0.008 / 0.023), unless Muon matches AdamW's RMS."""
+
+
+class RecordingGroup(dict[str, Any]):
+    """A parameter group that records which of its options are read.
+
+    Attributes:
+        read_keys: The keys that were looked up.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.read_keys: set[str] = set()
+
+    def __getitem__(self, key: str) -> Any:
+        self.read_keys.add(key)
+        return super().__getitem__(key)
+
+    def __contains__(self, key: Any) -> bool:
+        self.read_keys.add(key)
+        return super().__contains__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        self.read_keys.add(key)
+        return super().get(key, default)
+
+    def pop(self, key: str, *default: Any) -> Any:
+        self.read_keys.add(key)
+        return super().pop(key, *default)
+
+
+@dataclass(frozen=True)
+class CustomPlan:
+    """A custom optimizer class with its arguments and parameter groups.
+
+    Attributes:
+        key: The config section that names the class.
+        config: The class and its constructor arguments.
+        target: The imported class.
+        optim: The run's optimizer settings.
+        lr: The learning rate that the constructor gets.
+    """
+
+    key: str
+    config: CustomClass
+    target: BoundTarget
+    groups: tuple[Group, ...]
+    optim: OptimConfig
+    lr: float
+
+    def list_options(self, group: Group) -> dict[str, Any]:
+        """Return the options that `optim.groups` passes in a group's dict instead of to the constructor."""
+        options = group.config.init_args
+        return {k: v for k, v in options.items() if group.config.class_path is None or k not in self.config.init_args}
+
+    def build_groups(self, kernel: str) -> list[dict[str, Any]]:
+        """Build the groups in the format of `torch.optim`. torch's classes honor the kernel option `foreach`."""
+        groups = []
+        for group in self.groups:
+            options = {k: tuple(v) if isinstance(v, list) else v for k, v in self.list_options(group).items()}
+            if (lr := group.get_peak_lr(require_scalar(self.optim.lr))) is not None and group.config.class_path is None:
+                options["lr"] = lr
+            if kernel != "auto":
+                options["foreach"] = kernel == "foreach"
+            parameters = [info.parameter for info in group.members]
+            groups.append({**group.options, **options, "params": parameters, "weight_decay": group.weight_decay})
+        return groups
+
+    def build(self, kernel: str, group_type: Callable[..., dict[str, Any]] = dict) -> torch.optim.Optimizer:
+        """Construct the optimizer, in training mode. The constructor may raise anything.
+
+        Args:
+            kernel: `auto`, `foreach` or `plain`.
+            group_type: Creates the dict of each group.
+
+        Raises:
+            ConfigError: The run's learning rate is 0, but the class gives a group another one.
+        """
+        names = {info.parameter: info.name for group in self.groups for info in group.members}
+        try:
+            groups = [g | {"param_names": [names[p] for p in g["params"]]} for g in self.build_groups(kernel)]
+            optimizer = _construct(self.target, [group_type(group) for group in groups], self.lr)
+        except Exception:  # some classes reject unknown group options, or add groups without names
+            optimizer = _construct(self.target, [group_type(group) for group in self.build_groups(kernel)], self.lr)
+        has_names = all(p in names for group in optimizer.param_groups for p in group["params"])
+        for group in optimizer.param_groups:
+            group[LR_FACTOR] = self._compute_lr_factor(group.get("lr"))
+            if has_names:
+                group["param_names"] = [names[p] for p in group["params"]]
+        if has_modes(optimizer):
+            optimizer.train()  # type: ignore[attr-defined]
+        return optimizer
+
+    def _compute_lr_factor(self, initial_lr: float | Tensor | None) -> float:
+        reference_lr, lr = get_reference_lr(self.optim), self.lr if initial_lr is None else float(initial_lr)
+        if lr and not reference_lr:
+            raise ConfigError(
+                f"optim.lr=0: {self.config.class_path} gives some parameters the learning rate {lr:g}, which the "
+                "schedule cannot derive from 0. Set that rate as optim.groups.NAME.lr, or set optim.lr above 0."
+            )
+        return lr / reference_lr if reference_lr else 1.0
+
+
+def _construct(target: BoundTarget, groups: list[dict[str, Any]], lr: float) -> torch.optim.Optimizer:
+    arguments = {"lr": lr}
+    if (decay := target.parameters.get("weight_decay")) is not None and decay.default is decay.empty:
+        arguments["weight_decay"] = 0.0  # every group has its own value
+    if next(iter(target.parameters), None) in target.arguments:  # a wrapper, whose first argument is an optimizer class
+        return target(params=groups, **arguments)
+    return target(groups, **arguments)
+
+
+def bind_optimizer(key: str, config: CustomClass) -> BoundTarget:
+    """Import an optimizer class and check its arguments.
+
+    Raises:
+        ConfigError: See `bind_target`.
+    """
+    reserved = {"params": "the model", "lr": f"{key}.lr", "weight_decay": f"{key}.weight_decay"}
+    reserved["adamw_wd"] = "optim.groups.NAME.weight_decay"  # Muon classes ignore it if a group has a weight decay
+    first_argument = next(iter(_read_parameters(key, config.class_path)), "params")
+    if first_argument not in ("optimizer", "model", *config.init_args):
+        reserved[first_argument] = "the model"
+    return bind_target(key, config, base=torch.optim.Optimizer, reserved=reserved)
+
+
+def _read_parameters(key: str, class_path: str) -> Mapping[str, inspect.Parameter]:
+    factory = import_target(key, class_path, base=torch.optim.Optimizer)
+    with suppress(ValueError, NameError):  # compiled code, or annotations that are undefined at run time
+        return inspect.signature(factory).parameters
+    return {"params": inspect.Parameter("params", inspect.Parameter.VAR_KEYWORD)}
+
+
+def plan_main_optimizer(optim: CustomOptimConfig, groups: Sequence[Group]) -> list[CustomPlan]:
+    """Plan `optim._target_`. A Muon class gets only the hidden matrices, and AdamW gets the other parameters."""
+    target = bind_optimizer("optim", optim)
+    plan = CustomPlan("optim", optim, target, tuple(groups), optim, optim.lr)
+    if not (isinstance(target.factory, type) and issubclass(target.factory, torch.optim.Muon)):
+        return [_add_muon_flags(plan)]
+    ratio = 1.0 if optim.init_args.get("adjust_lr_fn") == "match_rms_adamw" else MUON_ADAMW_LR_RATIO
+    adamw = replace(plan, config=MUON_ADAMW, target=bind_optimizer("optim", MUON_ADAMW), lr=ratio * optim.lr)
+    return [
+        replace(part, groups=selected)
+        for part, is_matrix in ((plan, True), (adamw, False))
+        if (selected := select_matrices(groups, is_matrix)) or is_matrix
+    ]
+
+
+def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomPlan:
+    """Plan the optimizer of one entry of `optim.groups`. Arguments that its constructor lacks become group options."""
+    key, entry = groups[0].key, groups[0].config
+    assert entry.class_path is not None
+    parameters = _read_parameters(key, entry.class_path)
+    takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    arguments = {k: v for k, v in entry.init_args.items() if takes_any or k in parameters or k.startswith("_")}
+    config = CustomClass(class_path=entry.class_path, init_args=arguments)
+    optim_lr = require_scalar(optim.lr)
+    lr = groups[0].get_peak_lr(optim_lr)
+    groups = tuple(replace(group, options={"weight_decay": group.options["weight_decay"]}) for group in groups)
+    plan = CustomPlan(key, config, bind_optimizer(key, config), groups, optim, optim_lr if lr is None else lr)
+    return _add_muon_flags(plan)
+
+
+def select_matrices(groups: Sequence[Group], is_matrix: bool) -> tuple[Group, ...]:
+    """Restrict the groups to the parameters with the role `matrix`, or to all others."""
+    restricted = (
+        replace(group, members=tuple(info for info in group.members if (info.role == "matrix") is is_matrix))
+        for group in groups
+    )
+    return tuple(group for group in restricted if group.members)
+
+
+def _add_muon_flags(plan: CustomPlan) -> CustomPlan:
+    """If the constructor requires `use_muon` in every group, set it for the hidden matrices."""
+    probe = RecordingGroup(params=[torch.zeros(2, 2, requires_grad=True)])
+    with suppress(Exception), preserve_rng_state(torch.device("cpu")):  # other failures are reported later
+        _construct(plan.target, [probe], plan.lr)
+        return plan
+    if MUON_FLAG not in probe.read_keys:
+        return plan
+    groups = tuple(
+        replace(group, options={**group.options, MUON_FLAG: is_matrix})
+        for is_matrix in (True, False)
+        for group in select_matrices(plan.groups, is_matrix)
+    )
+    return replace(plan, groups=groups)

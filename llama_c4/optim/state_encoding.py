@@ -1,0 +1,278 @@
+"""Encode a custom optimizer's state as plain containers and tensors, which `torch.load(weights_only=True)` can read.
+
+Any other value becomes a dict whose `__kind__` names its type. Checkpoints may come from other people, so decoding
+imports nothing and calls nothing that they name:
+
+* An object is rebuilt from its attributes, without a call of its constructor. Its class must be a plain class that
+  belongs to the optimizer's package or that the optimizer's module imports.
+* A function is not stored. It is taken from the same position in the state of the newly built optimizer.
+* An optimizer may unpickle its bytes. They must equal those of the newly built optimizer, or refer to no code.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import random
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+KIND = "__kind__"
+_SCALARS = (type(None), bool, int, float, str)
+_COLLECTIONS: dict[str, Any] = {"set": set, "frozenset": frozenset, "Size": torch.Size}
+_MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
+_DEFAULT_FACTORIES = {factory.__name__: factory for factory in (dict, list, set, int, float)}
+_BIT_GENERATORS = ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64")
+GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+
+
+class UnsupportedState(ValueError):
+    """A value cannot be stored in a checkpoint, or cannot be restored from one safely."""
+
+
+class StateCodec:
+    """Encodes and decodes the state of one optimizer or callback."""
+
+    def __init__(self, owner: type, parameters: Sequence[Tensor]) -> None:
+        """Set up the codec.
+
+        Args:
+            owner: The class whose state it is. It determines which other classes may be rebuilt.
+            parameters: The model's parameters. The state may refer to them, and its tensors are loaded to their device.
+        """
+        self._parameters = list(parameters)
+        self._indices = {id(p): index for index, p in enumerate(self._parameters)}
+        self._device = self._parameters[0].device
+        self._modules = {base.__module__ for base in owner.__mro__ if not _is_standard(base)}
+
+    def encode(self, value: Any, path: str) -> Any:
+        """Encode a value. Tensors are not copied. `path` locates the value in messages.
+
+        Raises:
+            UnsupportedState: The value contains an unsupported type.
+        """
+        kind = type(value)
+        if kind in _SCALARS:
+            return value
+        if isinstance(value, Tensor):
+            return self._encode_tensor(value, path)
+        if kind in (list, tuple):
+            return kind(self.encode(item, f"{path}.{index}") for index, item in enumerate(value))
+        if kind is dict and KIND not in value and all(type(key) in (str, int) for key in value):
+            return {key: self.encode(item, f"{path}.{key}") for key, item in value.items()}
+        name, *contents = self._split(value, path)
+        return {KIND: name, "contents": [self.encode(item, path) for item in contents]}
+
+    def _encode_tensor(self, tensor: Tensor, path: str) -> Any:
+        if id(tensor) in self._indices:
+            return {KIND: "parameter", "contents": [self._indices[id(tensor)]]}
+        if tensor.layout != torch.strided or type(tensor) not in (Tensor, torch.nn.Parameter):
+            raise UnsupportedState(f"{path} is a sparse tensor or a tensor subclass")
+        is_on_host = tensor.device != self._device
+        if tensor.is_contiguous() and not is_on_host:
+            return tensor
+        # Strides determine the order of summation in a matmul, so an exact resume needs them.
+        return {KIND: "tensor", "contents": [tensor, None if 0 in tensor.stride() else tensor.stride(), is_on_host]}
+
+    def _split(self, value: Any, path: str) -> tuple[Any, ...]:
+        """Return the name of a value's kind, followed by the simpler values that `_join` rebuilds it from."""
+        kind = type(value)
+        match value:
+            case _ if kind in _COLLECTIONS.values():
+                return kind.__name__, list(value)
+            case _ if kind in _MAPPINGS.values():
+                return kind.__name__, list(value.items())
+            case defaultdict() if kind is defaultdict and value.default_factory in _DEFAULT_FACTORIES.values():
+                return "defaultdict", list(value.items()), value.default_factory.__name__
+            case deque() if kind is deque:
+                return "deque", list(value), value.maxlen
+            case bytes() | bytearray():
+                return "bytes", value.hex(), isinstance(value, bytearray)
+            case np.ndarray() | np.generic() if value.dtype.kind in "biufc":
+                return "numpy", value.tobytes().hex(), value.dtype.str, value.shape, isinstance(value, np.generic)
+            case complex():
+                return "complex", value.real, value.imag
+            case torch.dtype():
+                return "dtype", str(value).removeprefix("torch.")
+            case torch.device():
+                return "device", None if value == self._device else str(value)
+            case torch.Generator():
+                return "torch generator", value.get_state().numpy(), value.device
+            case random.Random() if kind is random.Random:
+                return "python generator", value.getstate()
+            case np.random.Generator():
+                return "numpy generator", value.bit_generator.state
+            case np.random.RandomState():
+                return "numpy random state", value.get_state()
+            case SimpleNamespace():
+                return "namespace", vars(value)
+        class_name = (kind.__module__, kind.__qualname__)
+        if self._find_class(*class_name) is kind:
+            if isinstance(value, Enum):
+                return "enum", class_name, value.name
+            items = list(value.items()) if isinstance(value, dict) else None
+            items = list(value) if isinstance(value, list | tuple) else items
+            return "object", class_name, items, getattr(value, "__dict__", {})
+        if callable(value):
+            return ("function",)
+        if isinstance(value, Mapping) and not isinstance(value, defaultdict):
+            return "dict", list(value.items())
+        raise UnsupportedState(f"{path} is a {'.'.join(class_name)}")
+
+    def decode(self, value: Any, initial: Any, path: str) -> Any:
+        """Decode a value. Tensors are copied to the parameters' device.
+
+        Args:
+            initial: The value at the same position in the state of a new instance, or None.
+
+        Raises:
+            UnsupportedState: The value names an unknown class, or its bytes could run code.
+        """
+        kind = type(value)
+        if kind in _SCALARS:
+            return value
+        if kind is Tensor or kind is torch.nn.Parameter:
+            return value.detach().to(self._device, copy=True)
+        if kind in (list, tuple):
+            return kind(self.decode(item, _get(initial, i), f"{path}.{i}") for i, item in enumerate(value))
+        if kind is not dict:
+            raise UnsupportedState(f"{path} is an unencoded {kind.__name__}")
+        if KIND not in value:
+            return {key: self.decode(item, _get(initial, key), f"{path}.{key}") for key, item in value.items()}
+        if value[KIND] == "tensor":
+            tensor, strides, is_on_host = value["contents"]
+            device, strides = "cpu" if is_on_host else self._device, strides or tensor.contiguous().stride()
+            return torch.empty_strided(tensor.shape, strides, dtype=tensor.dtype, device=device).copy_(tensor.detach())
+        initial_contents = None
+        if initial is not None:
+            with suppress(UnsupportedState):
+                initial_contents = self._split(initial, path)[1:]
+        return self._join(value[KIND], self.decode(value["contents"], initial_contents, path), initial, path)
+
+    def _join(self, name: str, contents: list[Any], initial: Any, path: str) -> Any:
+        """Invert `_split`."""
+        match name, *contents:
+            case "parameter", index:
+                return self._parameters[index]
+            case _, items if name in _COLLECTIONS | _MAPPINGS:
+                return _MAPPINGS[name](dict(items)) if name in _MAPPINGS else _COLLECTIONS[name](items)
+            case "defaultdict", items, factory:
+                return defaultdict(_DEFAULT_FACTORIES[factory], items)
+            case "deque", items, max_length:
+                return deque(items, max_length)
+            case "bytes", digits, is_mutable:
+                data = bytes.fromhex(digits)
+                if not (isinstance(initial, bytes | bytearray) and data == initial):
+                    _check_harmless(data, path)
+                return bytearray(data) if is_mutable else data
+            case "numpy", digits, dtype, shape, is_scalar if np.dtype(dtype).kind in "biufc":
+                array = np.frombuffer(bytes.fromhex(digits), dtype).reshape(shape).copy()
+                return array[()] if is_scalar else array
+            case "complex", real, imaginary:
+                return complex(real, imaginary)
+            case "dtype", dtype if isinstance(vars(torch).get(dtype), torch.dtype):
+                return vars(torch)[dtype]
+            case "device", device:
+                return self._device if device is None else torch.device(device)
+            case "torch generator", state, device:
+                return torch.Generator(device).set_state(torch.from_numpy(state))
+            case "python generator", state:
+                (python_generator := random.Random()).setstate(state)
+                return python_generator
+            case "numpy generator", state if state["bit_generator"] in _BIT_GENERATORS:
+                (bit_generator := getattr(np.random, state["bit_generator"])()).state = state
+                return np.random.Generator(bit_generator)
+            case "numpy random state", state:
+                (random_state := np.random.RandomState()).set_state(state)
+                return random_state
+            case "namespace", attributes:
+                return SimpleNamespace(**attributes)
+            case "enum", class_name, member if issubclass(cls := self._require_class(class_name, path), Enum):
+                return cls.__members__[member]
+            case "object", class_name, items, attributes:
+                return _build_object(self._require_class(class_name, path), items, attributes)
+            case ("function",) if callable(initial):
+                return initial
+        raise UnsupportedState(f"{path} is a {name} that a new instance does not have")
+
+    def _require_class(self, class_name: tuple[str, str], path: str) -> type:
+        if (cls := self._find_class(*class_name)) is None:
+            raise UnsupportedState(f"{path} is a {'.'.join(class_name)}, which its owner does not define or import")
+        return cls
+
+    def _find_class(self, module_name: str, qualified_name: str) -> type | None:
+        """Look up a class whose instances may be rebuilt, without importing anything. Return None for other names."""
+        cls: Any = sys.modules.get(module_name)
+        for part in qualified_name.split("."):
+            cls = getattr(cls, "__dict__", {}).get(part)
+        if not isinstance(cls, type) or _is_standard(cls):
+            return None
+        imported = [item for name in self._modules for item in getattr(sys.modules.get(name), "__dict__", {}).values()]
+        packages = {name.partition(".")[0] for name in self._modules}
+        is_imported = any(item is cls or item is sys.modules.get(cls.__module__) for item in imported)
+        if cls.__module__.partition(".")[0] not in packages and not is_imported:
+            return None
+        if issubclass(cls, Enum):
+            return cls
+        standard_bases = {base for base in cls.__mro__ if _is_standard(base)}
+        # Other standard base classes, slots and finalizers hold state or behavior that attributes do not describe.
+        is_plain = all(
+            base in (object, dict, OrderedDict, list, tuple) or base.__module__ in ("abc", "collections.abc", "typing")
+            for base in standard_bases
+        )
+        has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
+        return cls if is_plain and not has_slots and not hasattr(cls, "__del__") else None
+
+
+def _is_standard(cls: type) -> bool:
+    package = cls.__module__.partition(".")[0]
+    return package != "__main__" and (package in sys.stdlib_module_names or package in ("torch", "numpy"))
+
+
+def _get(container: Any, key: Any) -> Any:
+    if isinstance(container, dict):
+        return container.get(key)
+    is_index = isinstance(container, list | tuple) and isinstance(key, int) and 0 <= key < len(container)
+    return container[key] if is_index else None
+
+
+def _build_object(cls: type, items: list[Any] | None, attributes: dict[str, Any]) -> Any:
+    """Create an instance with the methods of its built-in base class, so that none of its own code runs."""
+    base: Any = next(base for base in (OrderedDict, dict, list, tuple, object) if issubclass(cls, base))
+    instance = base.__new__(cls, items) if base is tuple else base.__new__(cls)
+    if base is list:
+        list.extend(instance, items or ())
+    elif base in (OrderedDict, dict):
+        for key, item in items or ():
+            base.__setitem__(instance, key, item)
+    if attributes:
+        object.__getattribute__(instance, "__dict__").update(attributes)
+    return instance
+
+
+class _DataUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        raise UnsupportedState(f"a pickle that refers to {module}.{name}")
+
+
+def _check_harmless(data: bytes, path: str) -> None:
+    """Raise UnsupportedState if unpickling the bytes, or passing them to `torch.load`, could run code."""
+    stream = io.BytesIO(data)
+    try:
+        if data.startswith(b"PK\x03\x04"):
+            raise UnsupportedState("an archive that may contain a pickle")
+        while True:  # pickles can be concatenated
+            _DataUnpickler(stream).load()
+    except UnsupportedState as error:
+        raise UnsupportedState(f"{path} is {error}, which could run code when it is loaded") from None
+    except Exception:  # the end of the data, or not a pickle: an unpickler would stop here too
+        return

@@ -1,0 +1,111 @@
+"""Check a run's optimizers and parameter groups before training, and report how the parameters are assigned."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from llama_c4.config.custom_model import _construct_without_storage as construct_without_storage
+from llama_c4.config.custom_model import bind_model
+from llama_c4.config.instantiate import translate_user_errors
+from llama_c4.config.param_groups import get_reference_lr
+from llama_c4.config.schema import CustomModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.workers import select_worker
+from llama_c4.log import get_logger
+from llama_c4.model.custom import CustomModel
+from llama_c4.model.llama import Llama
+from llama_c4.model.speedrun import Speedrun
+from llama_c4.optim.build import BuiltInPlan, plan_optimizers
+from llama_c4.optim.combined import CombinedOptimizer, list_members
+from llama_c4.optim.custom import CustomPlan
+from llama_c4.optim.evaluation_weights import has_modes
+from llama_c4.optim.group_lrs import LR_FACTOR
+from llama_c4.optim.group_selection import summarize_names
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.run.optimizer_trial import run_trial
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.training_plan import TrainingPlan
+
+logger = get_logger(__name__)
+
+NUM_SCHEDULE_SAMPLES = 100
+
+
+def check_optimizer(config: RunConfig) -> None:
+    """Check the parameter groups and test the custom optimizers, for a job that starts later.
+
+    Raises:
+        ConfigError: A group or class is invalid, or a class would not resume exactly.
+    """
+    for plan in plan_optimizers(select_worker(config.optim, 0), _build_model_without_storage(config)):
+        if isinstance(plan, CustomPlan):
+            run_trial(plan, config.runtime.optimizer_kernel)
+
+
+def _build_model_without_storage(config: RunConfig) -> nn.Module:
+    model, dtype = config.model, torch.float64 if config.runtime.precision == "float64" else torch.float32
+    if isinstance(model, CustomModelConfig):
+        module = construct_without_storage(bind_model(model))
+        return CustomModel(module.double() if dtype == torch.float64 else module.float(), model, seed=0)
+    if isinstance(model, SpeedrunConfig):
+        return Speedrun(model, attention="reference", loss="plain", device="meta", dtype=dtype)
+    return Llama(model, attention="reference", loss="plain", device="meta", dtype=dtype)
+
+
+def build_checked_optimizer(
+    config: RunConfig, model: nn.Module, runtime: Runtime, training_plan: TrainingPlan
+) -> torch.optim.Optimizer:
+    """Build the optimizer of a run after the checks of `check_optimizer`, and log its groups and any warnings."""
+    members, warnings, kernel = [], [], runtime.optimizer_kernel
+    plans = plan_optimizers(config.optim, model, num_updates=training_plan.num_updates)
+    for plan in plans:
+        if isinstance(plan, BuiltInPlan):
+            members.append(plan.build(kernel))
+            continue
+        warnings += run_trial(plan, kernel)
+        with translate_user_errors(plan.target.subject, "the constructor"):
+            members.append(plan.build(kernel))
+        if has_modes(members[-1]) and _schedule_decays(config, training_plan):
+            warnings.append(
+                f"lr_schedule={config.lr_schedule.name} decays the learning rate, but {plan.config.class_path} has "
+                "separate evaluation weights. If it is schedule-free, select lr_schedule=constant"
+            )
+    optimizer = members[0] if len(members) == 1 else CombinedOptimizer(members)
+    if runtime.ranks.is_rank_zero:
+        for line in _describe_groups(config, plans, optimizer):
+            logger.info(line)
+        for warning in warnings:
+            logger.warning(warning)
+    return optimizer
+
+
+def _schedule_decays(config: RunConfig, plan: TrainingPlan) -> bool:
+    get_lr, last = build_lr_function(config.optim, config.lr_schedule, plan), plan.num_updates - 1
+    indices = range(0, last, max(1, last // NUM_SCHEDULE_SAMPLES))
+    return any(get_lr(plan.update(index)) > get_lr(plan.update(last)) for index in indices)
+
+
+def _describe_groups(
+    config: RunConfig, plans: Sequence[BuiltInPlan | CustomPlan], optimizer: torch.optim.Optimizer
+) -> list[str]:
+    """Describe each group in one line, unless the groups are just the usual ones of this optimizer and model."""
+    is_usual = not config.optim.groups and len(plans) == 1
+    is_usual &= all(group.get(LR_FACTOR, 1.0) == 1 and "use_muon" not in group for group in optimizer.param_groups)
+    if is_usual and not (isinstance(optimizer, MatrixOptimizer) and isinstance(config.model, CustomModelConfig)):
+        return []
+    infos = {info.parameter: info for plan in plans for group in plan.groups for info in group.members}
+    lines = []
+    for plan, member in zip(plans, list_members(optimizer), strict=True):
+        for group in member.param_groups:
+            name = plan.config.class_path if isinstance(plan, CustomPlan) else plan.optim.name
+            lr = get_reference_lr(config.optim) * group.get(LR_FACTOR, 1.0)
+            if isinstance(member, MatrixOptimizer) and isinstance(group["lr_ratio"], float):
+                lr *= group["lr_ratio"]
+            if not group.get("use_muon", not isinstance(member, MatrixOptimizer) or group["role"] == "matrix"):
+                name += "'s Adam"
+            names = summarize_names((infos[p] for p in group["params"] if p in infos), limit=4)
+            lines.append(f"parameter group: {name}, lr {lr:.3g}, weight decay {group.get('weight_decay', 0)}: {names}")
+    return lines

@@ -1,0 +1,245 @@
+"""Test a custom optimizer before training, on small stand-ins for the model's parameters.
+
+The trial trains once without interruption. It then trains again, but after some updates it switches to the evaluation
+weights, saves the state as a checkpoint would, and loads it into a new optimizer. Both must end at the same weights.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import warnings
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from difflib import get_close_matches
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.checkpoint.format import to_plain
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import format_value
+from llama_c4.config.instantiate import describe_exception
+from llama_c4.config.param_groups import get_reference_lr
+from llama_c4.config.schema import CustomClass
+from llama_c4.optim.custom import MUON_FLAG, CustomPlan, RecordingGroup, bind_optimizer, select_matrices
+from llama_c4.optim.custom_state import build_custom_state, load_custom_state
+from llama_c4.optim.evaluation_weights import EvaluationWeights, preserve_rng_state
+from llama_c4.optim.group_lrs import set_lr
+from llama_c4.optim.state_encoding import UnsupportedState
+
+NUM_UPDATES = 8
+RESUME_POINTS = (0, 1, 5)
+"""Numbers of completed updates at which the second run is saved and resumed."""
+SMALL_SIZE = 16
+"""Dimensions up to this size are kept. Larger ones are reduced to the next multiples of 8, in their order."""
+LARGE_SIZE = 1024
+"""Limit on dimensions in a second attempt, for classes that need a minimum size, such as a rank or a block size."""
+ROUNDING_ULPS = 16
+"""A resumed run may differ by this many units in the last place, for classes that recompute values when loading."""
+_STEP_HINTS = {
+    r"closure": "Training passes no closure, so optimizers that evaluate the loss again (SAM, L-BFGS) are unsupported.",
+    r"grad_fn|create_graph": "Training keeps no autograd graph, so optimizers that need one are unsupported.",
+    r"'dict' object has no attribute": "The constructor must accept a list of parameter groups (dicts).",
+    r"'list' object has no attribute": "The first argument is a list of parameter groups, not a model.",
+}
+
+
+def run_trial(plan: CustomPlan, kernel: str) -> list[str]:
+    """Check that a custom optimizer steps, uses its options and resumes. The global generators are left unchanged.
+
+    Returns:
+        Warnings for the user.
+
+    Raises:
+        ConfigError: A check failed. The message gives the reason.
+    """
+    device = plan.groups[0].members[0].parameter.device
+    device = torch.device("cpu") if device.type == "meta" else device
+    sizes = sorted({size for g in plan.groups for info in g.members for size in info.shape if size > SMALL_SIZE})
+    small_sizes = {size: min(size, SMALL_SIZE + 8 * index) for index, size in enumerate(sizes)}
+    trial = _Trial(plan, kernel, device, lambda size: small_sizes.get(size, size))
+    # Compiling for the stand-ins' shapes would take far longer than the trial.
+    with preserve_rng_state(device), warnings.catch_warnings(action="ignore"), torch.compiler.set_stance("force_eager"):
+        if (error := trial.find_step_error()) is not None:
+            small, trial = trial, _Trial(plan, kernel, device, lambda size: min(size, LARGE_SIZE))
+            if trial.find_step_error() is not None:
+                raise ConfigError(_describe_step_error(small, error)) from error
+        messages = trial.check_options()
+        trial.check_resume()
+    return messages
+
+
+class _Trial:
+    """Runs of one optimizer on stand-in parameters, with the same random weights and gradients each time."""
+
+    def __init__(self, plan: CustomPlan, kernel: str, device: torch.device, resize: Callable[[int], int]) -> None:
+        self.plan, self.kernel, self.device, self.resize = plan, kernel, device, resize
+        self._subject = plan.target.subject
+
+    def find_step_error(self) -> Exception | None:
+        """Train without interruption and keep the result. Return the optimizer's exception, if it raises one."""
+        self._groups: list[RecordingGroup] = []
+        self._calls_update_hessian, self._changes_lr = False, False
+
+        def record(options: dict[str, Any]) -> RecordingGroup:
+            self._groups.append(RecordingGroup(options))
+            return self._groups[-1]
+
+        try:
+            with preserve_rng_state(self.device):
+                self._optimizer, self._expected = self._build(record)
+                self._groups = self._groups[-len(self.plan.groups) :]
+                for group in self._groups:
+                    group.read_keys.discard("lr")  # only reads during a step matter
+                self._watch_update_hessian()
+                for update in range(NUM_UPDATES):
+                    self._step(self._optimizer, self._expected, update)
+        except ConfigError:
+            raise
+        except Exception as error:  # user code may raise anything
+            return error
+        return None
+
+    def _watch_update_hessian(self) -> None:
+        if callable(update_hessian := getattr(self._optimizer, "update_hessian", None)):
+
+            def record_call(*args: Any, **kwargs: Any) -> Any:
+                self._calls_update_hessian = True
+                return update_hessian(*args, **kwargs)
+
+            vars(self._optimizer)["update_hessian"] = record_call
+
+    def _build(
+        self, group_type: Callable[..., dict[str, Any]] = dict, plan: CustomPlan | None = None
+    ) -> tuple[torch.optim.Optimizer, list[Tensor]]:
+        generator, groups = torch.Generator().manual_seed(0), []
+        for group in self.plan.groups:
+            members = []
+            for info in group.members:
+                weights = torch.randn([*map(self.resize, info.shape)], generator=generator, dtype=info.parameter.dtype)
+                members.append(replace(info, parameter=nn.Parameter(0.1 * weights.to(self.device))))
+            groups.append(replace(group, members=tuple(members)))
+        optimizer = replace(plan or self.plan, groups=tuple(groups)).build(self.kernel, group_type)
+        return optimizer, [info.parameter for group in groups for info in group.members]
+
+    def _step(self, optimizer: torch.optim.Optimizer, parameters: list[Tensor], update: int) -> None:
+        generator = torch.Generator().manual_seed(1 + update)
+        for p in parameters:
+            p.grad = 0.01 * (torch.randn(p.shape, generator=generator, dtype=p.dtype).to(p.device) + p.detach())
+        set_lr(optimizer, get_reference_lr(self.plan.optim) * (1 + update) / NUM_UPDATES)
+        lrs = [dict.get(group, "lr") for group in optimizer.param_groups]
+        optimizer.step()
+        self._changes_lr |= lrs != [dict.get(group, "lr") for group in optimizer.param_groups]
+        optimizer.zero_grad(set_to_none=True)
+
+    def check_options(self) -> list[str]:
+        """Reject settings that the uninterrupted run ignored, and return warnings about its learning rate."""
+        class_path = self.plan.config.class_path
+        if hasattr(self._optimizer, "update_hessian") and not self._calls_update_hessian:
+            raise ConfigError(
+                f"{self._subject}: its Hessian estimate would stay zero, which makes it another algorithm, because "
+                "training does not call update_hessian(). Call it from step() in a subclass, or choose another class."
+            )
+        for group, recorded in zip(self.plan.groups, self._groups, strict=True):
+            used = {*recorded.read_keys, *getattr(self._optimizer, "defaults", ())} - {"params", "param_names"}
+            if group.weight_decay and "weight_decay" not in used:
+                key = self.plan.key if group.config.weight_decay is None else group.key
+                raise ConfigError(
+                    f"{key}.weight_decay={group.weight_decay:g}: {class_path} does not support weight decay. "
+                    f"Set {key}.weight_decay=0."
+                )
+            options = self.plan.list_options(group)
+            for name in options.keys() - used:
+                raise ConfigError(_describe_unused_option(group.key, name, options[name], class_path, used))
+            self._check_values(group.key, {k: v for k, v in options.items() if k in self.plan.target.parameters})
+        if self._changes_lr:
+            return [f"{self._subject} adapts its own learning rate, but the schedule resets it before every update"]
+        is_recorded = all(isinstance(group, RecordingGroup) for group in self._optimizer.param_groups)
+        if is_recorded and not any("lr" in group.read_keys for group in self._groups):
+            return [f"{self._subject} does not read the `lr` of its parameter groups, so the schedule has no effect"]
+        return []
+
+    def _check_values(self, key: str, options: dict[str, Any]) -> None:
+        """Pass a group's options to the constructor, because optimizers validate only their arguments."""
+        if not options:
+            return
+        config = CustomClass(class_path=self.plan.config.class_path, init_args=self.plan.config.init_args | options)
+        target = bind_optimizer(key, config)
+        try:
+            self._build(plan=replace(self.plan, target=target))
+        except Exception as error:  # user code may raise anything
+            settings = " ".join(f"{key}.{name}={format_value(value)}" for name, value in options.items())
+            raise ConfigError(f"{settings}: rejected by {config.class_path} ({describe_exception(error)}).") from error
+
+    def check_resume(self) -> None:
+        """Repeat the run with interruptions, and compare the weights."""
+        try:
+            actual = self._train_with_resumes()
+        except UnsupportedState as error:
+            raise ConfigError(
+                f"{self._subject}: its state cannot be checkpointed, because {error}. Return tensors, numbers and "
+                "containers from state_dict(), or choose another class."
+            ) from error
+        except Exception as error:  # user code may raise anything
+            raise ConfigError(
+                f"{self._subject}: a test of saving and resuming failed with {describe_exception(error)}. Fix its "
+                "state_dict() and load_state_dict(), or choose another class."
+            ) from error
+        for p, expected in zip(actual, self._expected, strict=True):
+            tolerance = ROUNDING_ULPS * torch.finfo(p.dtype).eps * float(expected.detach().nan_to_num().abs().mean())
+            if not torch.allclose(p, expected, rtol=0, atol=tolerance, equal_nan=True):
+                raise ConfigError(
+                    f"{self._subject}: a resumed run would differ from an uninterrupted one (by "
+                    f"{float((p - expected).detach().abs().max()):.1e} in a test of {NUM_UPDATES} updates). Its "
+                    "state_dict() must hold everything that step() changes, and eval() must not change its state. Fix "
+                    "the class, or choose another one."
+                )
+
+    def _train_with_resumes(self) -> list[Tensor]:
+        optimizer, parameters = self._build()
+        for update in range(NUM_UPDATES):
+            if update in RESUME_POINTS:
+                evaluation_weights = EvaluationWeights(optimizer)
+                evaluation_weights.activate()
+                evaluation_weights.deactivate()
+                file, weights = io.BytesIO(), parameters
+                torch.save(to_plain(build_custom_state(optimizer), key_path="optimizer"), file)
+                file.seek(0)
+                with preserve_rng_state(self.device):  # a checkpoint restores the global generators last
+                    optimizer, parameters = self._build()
+                    for p, saved in zip(parameters, weights, strict=True):
+                        p.detach().copy_(saved.detach())
+                    load_custom_state(optimizer, torch.load(file, map_location="cpu", weights_only=True))
+            self._step(optimizer, parameters, update)
+        return parameters
+
+
+def _describe_unused_option(key: str, name: str, value: Any, class_path: str, used: Collection[str]) -> str:
+    valid = sorted(option for option in used if isinstance(option, str) and option.isidentifier() and option[0] != "_")
+    similar = get_close_matches(name, valid, n=1)
+    hint = f"Did you mean {key}.{similar[0]}?" if similar else f"Its group options are {', '.join(valid)}."
+    return (
+        f"{key}.{name}={format_value(value)} has no effect: {class_path} neither has it in its `defaults` nor reads it "
+        f"from this group. {hint}"
+    )
+
+
+def _describe_step_error(trial: _Trial, error: Exception) -> str:
+    plan, reason = trial.plan, describe_exception(error)
+    hint = next((hint for pattern, hint in _STEP_HINTS.items() if re.search(pattern, reason, re.IGNORECASE)), None)
+    matrices = select_matrices(plan.groups, True)
+    if hint is None and isinstance(error, KeyError) and any(group.config.init_args for group in plan.groups):
+        hint = f"If this is a group option, set optim.groups.NAME.{error.args[0]}."
+    if hint is None and matrices and matrices != plan.groups and MUON_FLAG not in matrices[0].options:
+        on_matrices = _Trial(replace(plan, groups=matrices), trial.kernel, trial.device, trial.resize)
+        if on_matrices.find_step_error() is None:
+            hint = "It works on the hidden matrices. " + (
+                "Give the other parameters to AdamW: +optim.groups.rest.role=[embedding,head,norm,scalar] "
+                "+optim.groups.rest._target_=torch.optim.AdamW +optim.groups.rest.lr=0.003"
+                if plan.key == "optim"
+                else f"Set {plan.key}.role=matrix."
+            )
+    hint = hint or "Fix the class or its arguments, or choose another class."
+    return f"{plan.target.subject}: a test step failed with {reason}. {hint}"
