@@ -1,0 +1,10 @@
+# Schedule-free AdamW (Defazio et al. 2024): weight averaging replaces the decay of the learning rate. Needs the extra
+# `optimizers`.
+defaults:
+  - custom
+  - _self_
+
+_target_: schedulefree.AdamWScheduleFree
+lr: ${preset.lr}
+weight_decay: 0.1
+betas: [0.9, "${preset.beta2}"]
