@@ -72,6 +72,7 @@ def run_preparation(
             config.data, total_blocks=plan.total_blocks, context_length=context_length
         ),
         verify=verify,
+        accept_code_change=config.run.code_change == "accept",
         progress=config.logging.progress != "off",
     )
     logger.info(describe_cache(cache))

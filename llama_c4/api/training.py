@@ -23,7 +23,7 @@ from llama_c4.config.sweep import check_first_job
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import
-from llama_c4.runtime.torchrun_env import report_errors_on_rank_zero
+from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero
 
 
 @restore_process_state()
@@ -79,12 +79,15 @@ def train_single_run(overrides: Sequence[str]) -> int:
     with report_errors_on_rank_zero():
         check_single_run(overrides)
         config = apply_legacy_presets(compose_config(overrides), overrides)
+        from llama_c4.run.code_changes import needs_restart
         from llama_c4.run.data_checks import open_run_inputs
         from llama_c4.run.hydra.job import describe_job, run_hydra_job
         from llama_c4.run.wandb_agent import is_sweep_trial, run_agent_command
 
         def train(config: RunConfig) -> int:
-            inputs = open_run_inputs(config, overrides)  # reports a missing token cache before torch is imported
+            # These calls report a missing token cache and changed code before torch is imported.
+            inputs = open_run_inputs(config, overrides)
+            needs_restart(config, run_folder(config))
             job = describe_job(config, overrides)
             return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
 
@@ -102,7 +105,8 @@ def train_sweep(overrides: Sequence[str]) -> int:
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:
     """Resume a run from its latest checkpoint, and return the exit code.
 
-    A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved value of that key is ignored.
+    A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved values of that key and of
+    `run.code_change` are ignored.
 
     Args:
         folder: A run folder, or a run that was exported as a dataset.
@@ -113,6 +117,7 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
             affects the results.
     """
     from llama_c4.checkpoint.run_folder import log_already_finished
+    from llama_c4.run.code_changes import resolve_code_changes
     from llama_c4.run.data_checks import is_finished
     from llama_c4.run.hydra.job import describe_resumed_job, run_hydra_job
     from llama_c4.run.published.import_run import resolve_resume_folder
@@ -125,7 +130,9 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
             f"Use --resume {enclosing_run}"
         )
     with report_errors_on_rank_zero():
-        config = load_config(folder, ["run.on_finished=skip", *overrides])
+        config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *overrides])
+        if read_rank_info().rank == 0 and config.run.code_change == "accept":
+            resolve_code_changes([(config, folder)])
         if config.run.on_finished != "restart" and is_finished(config, folder):  # the token cache may be gone
             log_already_finished(folder)
             return 0

@@ -22,6 +22,7 @@ from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import leaves, to_stored_key
 from llama_c4.config.identity import build_run_label
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
@@ -56,7 +57,7 @@ class CandidateRun:
     def get_settings(self, keys: tuple[str, ...]) -> dict[str, Any]:
         """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None."""
         settings = flatten_keys(dataclasses.asdict(cast("Any", self.config)))
-        return {key: settings.get(key) for key in keys}
+        return {key: settings.get(to_stored_key(key, settings)) for key in keys}
 
 
 def compose_candidates(
@@ -117,6 +118,7 @@ def compose_stage_candidates(
     messages = merge_job_errors(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
     messages += [] if errors else _check_duplicate_runs(candidates)
     messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
+    messages += [] if errors else _check_tie_breakers(candidates, definition.get_tie_breakers(stage))
     if messages:
         raise ConfigError(*(f"stages.{stage}: {message}" for message in messages))
     check_jobs(describe_candidates(candidates))
@@ -164,6 +166,13 @@ def adapt_to_campaign(config: RunConfig, runs_dir: Path, *, group: str) -> RunCo
     wandb = dataclasses.replace(cast("Any", config.logging.wandb), group=group)
     logging = dataclasses.replace(cast("Any", config.logging), wandb=wandb)
     return dataclasses.replace(cast("Any", config), run=run, data=data, logging=logging)
+
+
+def _check_tie_breakers(candidates: Sequence[CandidateRun], keys: tuple[str, ...]) -> list[str]:
+    """Check the tie-breakers that the schema does not know. They must be arguments of a `_target_`."""
+    arguments = [key for key in keys if key not in leaves()]
+    unknown = [key for key in arguments if all(run.get_settings((key,))[key] is None for run in candidates)]
+    return [f"promote.ties: no run has the setting {key}. Remove it." for key in unknown]
 
 
 def _check_duplicate_runs(candidates: list[CandidateRun]) -> list[str]:

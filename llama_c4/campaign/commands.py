@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun
 from llama_c4.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign, submit_campaign
+from llama_c4.campaign.paths import DEFINITION_FILE, stage_folder
+from llama_c4.campaign.plans import read_candidates
 from llama_c4.campaign.race import format_race_forecast
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.campaign.results import read_results, write_results
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.tables import format_rankings, format_status_table
+from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.stages import SUCCESSFUL_STATES, Cluster, Stage
+from llama_c4.launch.stored_jobs import store_code_digests
 from llama_c4.launch.sweeps.cost_forecast import (
     check_data,
     forecast_stages,
@@ -26,11 +32,13 @@ from llama_c4.launch.sweeps.cost_forecast import (
     read_throughputs,
 )
 from llama_c4.log import get_logger
+from llama_c4.run.code_changes import resolve_code_changes
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
 logger = get_logger(__name__)
 
 OUTPUTS_DIR = Path("outputs")
+ACCEPT_OVERRIDE = "run.code_change=accept"
 
 
 def run_campaign(
@@ -51,7 +59,7 @@ def run_campaign(
         folder: The campaign's folder; None means outputs/campaigns/NAME.
         rates: Throughputs for the cost forecast in tokens per second, as NUMBER or STAGE=NUMBER.
         dry_run: Print the forecast and the jobs without writing or submitting anything.
-        overrides: Config directories, the launcher and its settings, from the command line.
+        overrides: Config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
         outputs: The directory whose finished runs provide throughputs for the forecast.
     Returns:
         The exit code. If this process waited for the jobs, it is `EXIT_STOPPED` (75) if a job was stopped, or else 1 if
@@ -60,7 +68,7 @@ def run_campaign(
         ConfigError: The file, a run or a token cache is invalid, or the folder holds another campaign.
     """
     definition, folder, on, candidates, stages = configure_campaign(
-        file, overrides, outputs=outputs, folder=folder, on=on
+        file, [text for text in overrides if text != ACCEPT_OVERRIDE], outputs=outputs, folder=folder, on=on
     )
     cluster = load_cluster(on)
     num_jobs = {stage: definition.max_runs(stage) for stage in definition.stages}
@@ -83,6 +91,8 @@ def run_campaign(
         return 0
     if rejections or data_errors:
         raise ConfigError(*rejections, *data_errors)
+    if (folder / DEFINITION_FILE).is_file():
+        _resolve_code_changes(open_campaign(folder), accept=ACCEPT_OVERRIDE in overrides)
     campaign = set_up_campaign(definition, candidates, folder, on=on)
     return _submit_and_wait(campaign, cluster)
 
@@ -114,11 +124,31 @@ def cancel(folder: Path) -> int:
     return 0
 
 
-def resume(folder: Path) -> int:
+def resume(folder: Path, overrides: Sequence[str] = ()) -> int:
     """Resubmit the failed, stopped and cancelled jobs, and return an exit code as `run_campaign` does."""
+    if unknown := [text for text in overrides if text != ACCEPT_OVERRIDE]:
+        raise ConfigError(f"{unknown[0]}: resume takes only {ACCEPT_OVERRIDE}. Remove it.")
     campaign = open_campaign(folder)
     cluster = load_cluster(campaign.on)
+    _resolve_code_changes(campaign, accept=bool(overrides))
     return _submit_and_wait(campaign, cluster)
+
+
+def _resolve_code_changes(campaign: Campaign, *, accept: bool) -> None:
+    """Check that the user's code is that of the existing runs, and then let the jobs train with it."""
+    folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
+    runs = {
+        stage: [
+            (load_config(folder / run.config, [policy]), folder / run.run)
+            for run in read_candidates(folder, stage)
+            if re.search("class_path|_target_", read_text(folder / run.config))  # faster than validating every config
+        ]
+        for stage in campaign.definition.stages
+    }
+    hint = "or start again in another --folder (promotions compare all runs)"
+    resolve_code_changes((run for stage_runs in runs.values() for run in stage_runs), restart_hint=hint)
+    for stage, stage_runs in runs.items():
+        store_code_digests(stage_folder(folder, stage), [config for config, _ in stage_runs])
 
 
 def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:

@@ -16,7 +16,7 @@ from typing import Any
 
 from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition, Promotion, StageDefinition
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.fields import get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
+from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
@@ -113,7 +113,7 @@ def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
         yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
     yield from _check_race(campaign, name, rule)
     for tie_breaker in rule.ties:
-        if to_schema_key(tie_breaker) not in leaves():  # `leaves()` holds the keys of all run settings
+        if not _may_be_setting(tie_breaker):
             yield f"{key}.ties: unknown setting {tie_breaker}. Did you mean {suggest_keys(tie_breaker) or 'optim.lr'}?"
 
 
@@ -142,12 +142,17 @@ def _check_race(campaign: CampaignDefinition, name: str, rule: Promotion) -> Ite
         yield f"{key}.keys: a race promotes whole recipes. Remove promote.keys or promote.seeds."
 
 
+def _may_be_setting(key: str) -> bool:
+    """Check whether a key is a run setting or may be an argument of a `_target_`, which composing the runs checks."""
+    return to_schema_key(key.lstrip("+")) in leaves() or key.lstrip("+").rpartition(".")[0].startswith(CUSTOM_GROUPS)
+
+
 def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
     if axis == "runtime.seed":
         yield f"{key}: the seed is not part of a recipe. Use seeds: {format_value(list(values))}."
     elif axis.startswith("run."):
         yield f"{key}: {_RUN_KEY_ERROR}"
-    elif to_schema_key(axis) not in leaves() and axis not in group_choices() and axis not in get_nullable_sections():
+    elif not _may_be_setting(axis) and axis not in group_choices() and axis not in get_nullable_sections():
         similar = suggest_keys(axis)
         yield f"{key}: unknown setting or group {axis}. {f'Did you mean {similar}?' if similar else 'Remove it.'}"
     if not values:

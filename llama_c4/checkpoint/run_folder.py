@@ -5,6 +5,7 @@
     environment.json   software versions, hardware and code version of the latest attempt
     status.json        the run's current state and its run id
     lineage.jsonl      one line per attempt: host, process, loaded checkpoint and changed machine settings
+    code/              hashes and copies of the code that the `_target_`s name (runtime/user_code/record.py)
     metrics.jsonl      metric records (metrics package)
     run.log            the human-readable log
     result.json        the final result
@@ -60,7 +61,9 @@ BEST_FILE = "best.json"
 ENVIRONMENT_FILE = "environment.json"
 LINEAGE_FILE = "lineage.jsonl"
 
-_OLD_LABEL = "old"
+ACCEPTED_KEY = "accepted_code_change"
+"""Marks a line of lineage.jsonl that records an accepted edit of user code instead of an attempt."""
+OLD_LABEL = "old"
 _STATUS_INTERVAL_SECONDS = 2.0
 """Minimum time between two writes of status.json with the same state. State changes are written immediately."""
 
@@ -72,6 +75,7 @@ class RunFolder:
         run_id: Twelve hex digits, shared by all attempts of the run.
         is_new: True if the folder held no run before.
         is_finished: True if the same run has already finished here; see result.json.
+        user_code: Key → digest of the code of each custom target in this attempt, for lineage.jsonl.
     """
 
     def __init__(self, path: Path, *, lock: FolderLock, run_id: str, is_new: bool, is_finished: bool) -> None:
@@ -80,6 +84,7 @@ class RunFolder:
         self.run_id = run_id
         self.is_new = is_new
         self.is_finished = is_finished
+        self.user_code: Mapping[str, str] = {}
         self._lock = lock
         self._last_status: tuple[str, float] = ("", 0.0)
 
@@ -124,7 +129,7 @@ class RunFolder:
                 path, differences, on_finished=on_finished, extend=extend, can_extend=can_extend
             )
             if is_finished and on_finished == "restart":
-                moved = move_aside(path, label=_OLD_LABEL)
+                moved = move_aside(path, label=OLD_LABEL)
                 logger.info(f"{path}: moved the finished run to {moved}")
             else:
                 if not is_finished:
@@ -187,7 +192,7 @@ class RunFolder:
             digests: Name → hash of an input such as the initial weights or the data order. Each is added to the line.
         """
         if (self.path / RESULT_FILE).exists():
-            move_aside(self.path / RESULT_FILE, label=_OLD_LABEL)
+            move_aside(self.path / RESULT_FILE, label=OLD_LABEL)
         write_text(self.path / CONFIG_FILE, config_yaml)
         line = {
             "time": current_timestamp(),
@@ -202,6 +207,7 @@ class RunFolder:
             "machine_changes": list(machine_changes),
             "extended": is_extended,
             **(digests or {}),
+            **({"user_code": self.user_code} if self.user_code else {}),
         }
         append_json_line(self.path / LINEAGE_FILE, line)
 

@@ -14,6 +14,7 @@ from llama_c4.commands.command import (
     add_checkpoint_argument,
     add_launcher_options,
     add_overrides,
+    add_trust_code,
     check_keys,
     read_job_settings,
     resolve_checkpoint,
@@ -32,8 +33,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_checkpoint_argument(parser)
     add_overrides(
         parser,
-        "more runs or checkpoints, and overrides of analysis.* (what to measure), runtime.*, data.cache_dir or "
-        "dynamics.hessian; all other settings come from the run",
+        "more runs or checkpoints, and overrides of analysis.* (what to measure), runtime.*, data.cache_dir, "
+        "dynamics.hessian or run.code_change; all other settings come from the run",
         complete=complete_analysis_override,
     )
     parser.add_argument(
@@ -42,6 +43,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="analyse the checkpoints at these updates: 120, 40,80 or all; default: the latest",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
+    add_trust_code(parser)
     add_launcher_options(parser)
 
 
@@ -67,7 +69,7 @@ def run(args: Namespace) -> int:
     paths, all_overrides = split_paths_and_overrides(args)
     launch_config, all_overrides = read_job_settings(args, all_overrides)
     analysis_overrides, overrides = ANALYSIS_GROUP.split(all_overrides)
-    check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
+    check_keys(args.command, overrides, (*ANALYSIS_KEYS, "run.code_change"), "analysis.*")
     settings, at = parse_analysis_config(analysis_overrides), parse_at(args.at)
     paths = [resolve_checkpoint(resolve_weights_path(path, at=at), args.worker) for path in paths]
     if launch_config is not None:
@@ -76,7 +78,7 @@ def run(args: Namespace) -> int:
         from llama_c4.analysis.runner import run_analysis
 
     for path in paths:
-        run_analysis(path, settings, overrides, at=at, worker=args.worker)
+        run_analysis(path, settings, overrides, at=at, worker=args.worker, trust_code=args.trust_code)
     return 0
 
 
@@ -106,7 +108,13 @@ def _run_as_jobs(
     for path in paths:
         # `shares` validates each checkpoint and lists its work items: a measurement (`study`) and a `part` of it.
         for checkpoint, arguments, work_items in shares(
-            path, settings, overrides, at=at, worker=args.worker, local_overrides=local_overrides
+            path,
+            settings,
+            overrides,
+            at=at,
+            worker=args.worker,
+            local_overrides=local_overrides,
+            trust_code=args.trust_code,
         ):
             if any(unit.reads == checkpoint for unit in merge_units):  # already listed through another path
                 continue

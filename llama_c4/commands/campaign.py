@@ -23,7 +23,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         "rest",
         nargs="*",
         metavar="OVERRIDE",
-        help="hydra/launcher=NAME selects the launcher; hydra.launcher.KEY=VALUE overrides the file's resources",
+        help="hydra/launcher=NAME selects the launcher; hydra.launcher.KEY=VALUE overrides the file's resources; "
+        "run.code_change=accept accepts an edit of your code",
     )
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
@@ -53,10 +54,18 @@ def add_folder_argument(parser: ArgumentParser) -> None:
     parser.add_argument("path", type=Path, metavar="CAMPAIGN_FOLDER", help="output folder of the campaign")
 
 
+def add_resume_arguments(parser: ArgumentParser) -> None:
+    add_folder_argument(parser)
+    help_text = "run.code_change=accept accepts an edit of your code that does not affect the results"
+    parser.add_argument("rest", nargs="*", metavar="OVERRIDE", help=help_text)
+
+
 def run_management_command(args: Namespace) -> int:
     from llama_c4.campaign.commands import cancel, collect, resume, show_status
 
-    return {"status": show_status, "collect": collect, "cancel": cancel, "resume": resume}[args.command](args.path)
+    if args.command == "resume":
+        return resume(args.path, args.rest)
+    return {"status": show_status, "collect": collect, "cancel": cancel}[args.command](args.path)
 
 
 COMMANDS = [
@@ -76,7 +85,13 @@ COMMANDS = [
             "status": "show the status of a campaign's jobs and runs",
             "collect": "rank a campaign's results, and write comparison.json and presets",
             "cancel": "cancel a campaign's jobs",
-            "resume": "resubmit a campaign's failed or cancelled jobs (for one run: train --resume)",
         }.items()
+    ),
+    Command(
+        "resume",
+        "resubmit a campaign's failed or cancelled jobs (for one run: train --resume)",
+        ["llama-c4 resume outputs/campaigns/demo"],
+        add_resume_arguments,
+        run_management_command,
     ),
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import Command, parse_positive_nats
+from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats
 from llama_c4.commands.comparison_options import add_format, add_pairing, add_table_options, check_format, load_table
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import quote_path
@@ -24,6 +24,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the summary as JSON")
     add_format(parser)
     add_pairing(parser)
+    add_pool_code(parser)
     add_table_options(parser)
 
 
@@ -46,7 +47,7 @@ def run(args: Namespace) -> int:
         logger.info(f"Question recorded. When the runs have finished: llama-c4 card {quote_path(args.folder)}")
         return 0
     if table is None:  # `noise` and `sd` below are the standard deviation of the loss across seeds
-        studies = read_studies(args.folder, noise=args.noise, paired=args.paired)
+        studies = read_studies(args.folder, noise=args.noise, paired=args.paired, pool_code=args.pool_code)
     else:
         studies = [Study("", (), table=table, sd=args.noise, paired=args.paired)]
     if args.format:

@@ -87,6 +87,18 @@ def add_checkpoint_argument(parser: ArgumentParser, *, or_weights: bool = False)
     parser.add_argument("path", type=resolve_run_path, metavar="RUN_OR_CHECKPOINT", help=CHECKPOINT_HELP + weights_help)
 
 
+def add_trust_code(parser: ArgumentParser) -> None:
+    """Add `--trust-code`, for commands that build a stored run's model."""
+    help_text = "build a custom model from the code copied into its run folder; only for runs that you trust"
+    parser.add_argument("--trust-code", action="store_true", help=help_text)
+
+
+def add_pool_code(parser: ArgumentParser) -> None:
+    """Add `--pool-code`, for commands that group runs into recipes."""
+    help_text = "treat runs that differ only in the code of a _target_ as the same recipe"
+    parser.add_argument("--pool-code", action="store_true", help=help_text)
+
+
 def add_launcher_options(parser: ArgumentParser) -> None:
     """Add the options that distribute work on several checkpoints across jobs."""
     add_config_dir(parser)

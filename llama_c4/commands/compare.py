@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import Command, add_statistics_options, resolve_run_path
+from llama_c4.commands.command import Command, add_pool_code, add_statistics_options, resolve_run_path
 from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
@@ -22,6 +22,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_statistics_options(parser)
     add_format(parser)
     add_pairing(parser)
+    add_pool_code(parser)
     add_table_options(parser)
 
 
@@ -42,7 +43,7 @@ def run(args: Namespace) -> int:
     paths = [resolve_run_path(arg) for arg in args.rest]
     if missing := [path for path in paths if not path.exists()]:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
-    final_losses = load_table(args, paths) or read_final_losses(paths)
+    final_losses = load_table(args, paths) or read_final_losses(paths, pool_code=args.pool_code)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
     comparison = compare(final_losses, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:

@@ -53,6 +53,8 @@ def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = Non
     files = [path for path in paths if path.exists() and not path.is_dir()]  # includes pipes, such as /dev/stdin
     if files and len(paths) > 1:
         raise DataError(f"{files[0]}: a table cannot be combined with other paths. Pass one table, or only folders.")
+    if files and args.pool_code:
+        raise DataError(f"--pool-code: applies only to run folders, but {files[0]} is a table. Remove the option.")
     if files:
         return read_table(files[0], TableOptions(**options), over=over)
     if options:

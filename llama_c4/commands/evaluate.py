@@ -15,6 +15,7 @@ from llama_c4.commands.command import (
     add_checkpoint_argument,
     add_launcher_options,
     add_overrides,
+    add_trust_code,
     check_keys,
     read_job_settings,
     resolve_checkpoint,
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-EVALUATION_KEYS = ("evaluation.", "runtime.", "data.cache_dir")
+EVALUATION_KEYS = ("evaluation.", "runtime.", "data.cache_dir", "run.code_change")
 EVALUATIONS_FILE = "evaluations.jsonl"
 
 
@@ -40,13 +41,14 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_checkpoint_argument(parser, or_weights=True)
     add_overrides(
         parser,
-        "more runs or checkpoints, and overrides of evaluation.*, runtime.* or data.cache_dir; all other settings come "
-        "from the run",
+        "more runs or checkpoints, and overrides of evaluation.*, runtime.*, data.cache_dir or run.code_change; all "
+        "other settings come from the run",
     )
     help_text = "evaluate only the validation subset that is used after each epoch, instead of the whole split"
     parser.add_argument("--subset", action="store_true", help=help_text)
     help_text = "in packed (decentralized) runs, evaluate only worker K (counted from 0); default: as during training"
     parser.add_argument("--worker", type=int, metavar="K", help=help_text)
+    add_trust_code(parser)
     add_launcher_options(parser)
 
 
@@ -65,7 +67,7 @@ def run(args: Namespace) -> int:
     if launch_config is not None:
         return _run_as_jobs(paths, overrides, args, launch_config)
     for path in paths:
-        evaluate(str(path), overrides, is_subset=args.subset, worker=args.worker)
+        evaluate(str(path), overrides, is_subset=args.subset, worker=args.worker, trust_code=args.trust_code)
     return 0
 
 
@@ -78,10 +80,11 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
     local_overrides = None if load_cluster(args.on).is_local else [*overrides, *INSPECTION_OVERRIDES]
     units = []
     for path in paths:
-        run = open_run(path, overrides, local_overrides=local_overrides)
+        run = open_run(path, overrides, local_overrides=local_overrides, trust_code=args.trust_code)
         run.take(args.worker)  # load the weights and build the validator now, to fail before submitting
         _build_validator(run)
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
+        arguments |= {"trust_code": True} if args.trust_code else {}  # jobs are identified by their arguments
         units.append(WorkUnit(label=str(run.path), call=f"{__name__}:evaluate", arguments=arguments, reads=run.path))
     return run_work(
         {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
@@ -100,7 +103,7 @@ def _build_validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda
     )
 
 
-def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | None) -> str:
+def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | None, trust_code: bool = False) -> str:
     """Evaluate one checkpoint, print and record the loss, and return the printed line. See `run` for the errors.
 
     Args:
@@ -109,6 +112,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         is_subset: Evaluate only the fixed validation subset that training uses after each epoch.
         worker: The model replica to evaluate in a simulated decentralized run. None evaluates the same models as
             training did.
+        trust_code: Build a custom model from the code in the run folder.
     """
     with fast_torch_import():
         from llama_c4.checkpoint.validation_sums import write_validation_sums
@@ -119,7 +123,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         from llama_c4.run.inference import open_run
         from llama_c4.runtime.atomic_io import append_json_line
 
-    run = open_run(Path(path), overrides)
+    run = open_run(Path(path), overrides, trust_code=trust_code)
     config, cache, checkpoint = run.config, run.cache, run.state  # `state` is None for a weights-only file
     evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
     validated_models = (

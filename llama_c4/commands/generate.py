@@ -12,6 +12,7 @@ from llama_c4.commands.command import (
     Command,
     add_checkpoint_argument,
     add_overrides,
+    add_trust_code,
     check_keys,
     resolve_checkpoint,
 )
@@ -58,6 +59,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--seed", type=int, default=defaults.seed, metavar="S", help=f"sampling seed; default: {defaults.seed}"
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
+    add_trust_code(parser)
 
 
 def run(args: Namespace) -> int:
@@ -78,7 +80,8 @@ def run(args: Namespace) -> int:
     with fast_torch_import():
         from llama_c4.run.inference import load_with_overrides
 
-    text_chunks = load_with_overrides(path, args.worker, overrides).stream(prompt, **asdict(sampling))
+    loaded = load_with_overrides(path, args.worker, overrides, trust_code=args.trust_code)
+    text_chunks = loaded.stream(prompt, **asdict(sampling))
     unsafe_characters = _CONTROL_CHARACTERS if sys.stdout.isatty() else _NO_MATCH
     print(prompt, end="", flush=True)
     try:

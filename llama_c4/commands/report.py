@@ -5,7 +5,8 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS_HELP, Command, resolve_run_path
+from llama_c4.commands.command import RUNS_HELP, Command, add_pool_code, resolve_run_path
+from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -27,6 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         default=[],
         help="also save the figures as SVG or PDF, sized for a paper column; repeatable (PNG is always saved)",
     )
+    add_pool_code(parser)
 
 
 def _parse_output_path(text: str) -> Path:
@@ -37,13 +39,15 @@ def _parse_output_path(text: str) -> Path:
 def run(args: Namespace) -> int:
     runs = [resolve_run_path(run) for run in args.rest]
     if len(runs) == 1 and (runs[0] / "campaign.yaml").is_file():
+        if args.pool_code:
+            raise ConfigError("--pool-code: all runs of a campaign have the same code. Remove the option.")
         from llama_c4.campaign.html_report import write_campaign_report
 
         write_campaign_report(runs[0], args.out, formats=args.format)
     else:
         from llama_c4.report.html import write_report
 
-        write_report(runs, args.out, formats=args.format)
+        write_report(runs, args.out, formats=args.format, pool_code=args.pool_code)
     logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
     return 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import Command, add_statistics_options, resolve_run_path
+from llama_c4.commands.command import Command, add_pool_code, add_statistics_options, resolve_run_path
 from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
@@ -24,6 +24,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--over", required=True, metavar="KEY", help=text)
     add_statistics_options(parser)
     add_format(parser)
+    add_pool_code(parser)
     add_table_options(parser)
 
 
@@ -34,7 +35,7 @@ def run(args: Namespace) -> int:
         CheckpointError: A path contains no readable runs.
         DataError: The losses carry no information about the hyperparameter.
     """
-    from llama_c4.results.run_summary import scan
+    from llama_c4.results.run_summary import merge_runs, scan
     from llama_c4.studies.optima import estimate_optima, estimate_optima_from_table
     from llama_c4.studies.optima_output import format_optima, optima_to_json, tabulate_optima
     from llama_c4.studies.table_formats import print_table
@@ -46,8 +47,8 @@ def run(args: Namespace) -> int:
     if table := load_table(args, paths, over=args.over):
         result = estimate_optima_from_table(table, args.over, tie=args.tie, noise=args.noise)
     else:
-        runs = {run.path: run for path in paths for run in scan(path)}
-        result = estimate_optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)
+        runs = merge_runs((run for path in paths for run in scan(path)), pool_code=args.pool_code)
+        result = estimate_optima(runs, args.over, tie=args.tie, noise=args.noise)
     for warning in result.warnings:
         logger.warning(warning)
     if args.format:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, add_pool_code
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -17,12 +17,13 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="FOLDER",
         help=f"folder to search for runs; default: {DEFAULT_OUTPUT_DIR}",
     )
+    add_pool_code(parser)
 
 
 def run(args: Namespace) -> int:
     from llama_c4.studies.run_table import print_runs
 
-    print_runs(args.folder)
+    print_runs(args.folder, pool_code=args.pool_code)
     return 0
 
 

@@ -6,7 +6,7 @@ import json
 import math
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import Command, parse_positive_nats, resolve_run_path
+from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats, resolve_run_path
 from llama_c4.commands.comparison_options import add_format, check_format
 from llama_c4.log import get_logger
 
@@ -36,6 +36,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--confirm", type=int, default=0, metavar="N", help=help_text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_format(parser)
+    add_pool_code(parser)
 
 
 def run(args: Namespace) -> int:
@@ -53,7 +54,13 @@ def run(args: Namespace) -> int:
 
     check_format(args)
     result = trial(
-        args.baseline, args.change, noise=args.noise, freedom=args.freedom, runs=args.runs, confirm=args.confirm
+        args.baseline,
+        args.change,
+        noise=args.noise,
+        freedom=args.freedom,
+        runs=args.runs,
+        confirm=args.confirm,
+        pool_code=args.pool_code,
     )
     for warning in result["warnings"]:
         logger.warning(warning)

@@ -48,9 +48,9 @@ def run_sync(args: Namespace) -> int:
 
 
 def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
-    from llama_c4.results.run_summary import scan
+    from llama_c4.results.run_summary import merge_runs, scan
 
-    runs = [run for path in paths for run in scan(resolve_run_path(path))]
+    runs = merge_runs(run for path in paths for run in scan(resolve_run_path(path)))
     if not runs:
         raise CheckpointError(f"{', '.join(paths)}: no runs found. Pass run folders, or a folder that contains runs.")
     return runs

@@ -2,6 +2,7 @@
 
 stages/STAGE/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
 stages/STAGE/hydra.json         each distinct set of Hydra settings once, and the overrides of each job
+stages/STAGE/code.json          import path → digest of the user code that the jobs were submitted with
 stages/STAGE/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner
 """
 
@@ -14,10 +15,13 @@ from pathlib import Path
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import TrainingError
+from llama_c4.config.schema import RunConfig
+from llama_c4.run.code_changes import check_same_code, list_training_digests
 from llama_c4.run.hydra.description import HydraJob, describe_config
 from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, read_json, write_json
 
 SETTINGS_FILE = "hydra.json"
+CODE_FILE = "code.json"
 ENV_FILE = ".env_copy.json"
 
 
@@ -30,6 +34,7 @@ def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
                 file.write(json.dumps(copied_env).encode())
         except OSError as error:
             raise TrainingError(describe_write_error(stage_folder / ENV_FILE, error, needed_bytes=0)) from error
+    store_code_digests(stage_folder, [job.config for job in jobs])
     indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
     entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]
     write_json(stage_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
@@ -37,10 +42,24 @@ def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
         (stage_folder / ENV_FILE).unlink(missing_ok=True)
 
 
+def store_code_digests(stage_folder: Path, configs: Sequence[RunConfig]) -> None:
+    """Store the digests of the jobs' user code, so that a job that starts after an edit does not train other code."""
+    if digests := list_training_digests(configs):
+        write_json(stage_folder / CODE_FILE, digests)
+
+
 def load_job(config_file: Path) -> HydraJob:
-    """Load the job of a stage's config file. A stage without stored Hydra settings gets the defaults."""
-    config = load_config(config_file, ["run.on_finished=skip"])
+    """Load the job of a stage's config file. A stage without stored Hydra settings gets the defaults.
+
+    Raises:
+        ConfigError: The user's code has changed since the job was submitted.
+    """
+    # The submitting command has applied run.code_change. It must not extend to later edits.
+    config = load_config(config_file, ["run.on_finished=skip", "run.code_change=refuse"])
     stage_folder, index = config_file.parent.parent, int(config_file.stem)
+    if (stage_folder / CODE_FILE).exists():
+        reason = "this job was submitted. Restore the code, or run the same command to submit the new code."
+        check_same_code(config, read_json(stage_folder / CODE_FILE), reason=reason)
     if not (stage_folder / SETTINGS_FILE).exists():
         return describe_config(config, job_num=index)
     stored = read_json(stage_folder / SETTINGS_FILE)

@@ -37,6 +37,7 @@ from llama_c4.checkpoint.paths import (
 )
 from llama_c4.checkpoint.weights import StoredWeights, load_weights
 from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.user_code.record import read_code_files
 
 RECORD_FILES = (Path("metrics.jsonl"), SCALARS_FILE)
 PLAIN_FILES = (Path("config.yaml"), Path("result.json"), UNITS_FILE)
@@ -62,6 +63,9 @@ def copy_run(run_dir: Path, folder: Path) -> None:
         (folder / file).parent.mkdir(exist_ok=True)
         complete_lines, _, _ = (run_dir / file).read_bytes().rpartition(b"\n")  # drop a truncated last line
         (folder / file).write_bytes(complete_lines + b"\n" if complete_lines else b"")
+    for name_in_run, content in read_code_files(run_dir).items():
+        (folder / name_in_run).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name_in_run).write_bytes(content)
     for subfolder in STEP_FOLDERS:
         for path in sorted((run_dir / subfolder).glob("update_*")):
             if name := _STEP_FILE.fullmatch(path.name):

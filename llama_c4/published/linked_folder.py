@@ -40,6 +40,7 @@ from llama_c4.published.readers.detect import read_foreign_run
 from llama_c4.published.readers.files import ENVIRONMENT_FILE, RECORDS_FILE, RESULT_FILE, SETTINGS_FILE, RunFiles
 from llama_c4.published.readers.tiny_llm import RESOLVED_FILE
 from llama_c4.runtime.atomic_io import describe_write_error, format_strict_json
+from llama_c4.runtime.user_code.record import CODE_FOLDER
 
 LINKED_FOLDERS_DIR = Path("outputs", "caches", "published")
 _MAX_ERRORS = 5
@@ -108,6 +109,8 @@ def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
     for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, SCALARS_FILE, UNITS_FILE):
         if (published / name).is_file():
             yield Path(name), published / name
+    for file in filter(Path.is_file, (published / CODE_FOLDER).rglob("*")):
+        yield file.relative_to(published), file
     for file in (published / SCALARS_FILE).parent.glob(PROBE_SET_PATTERN):
         yield file.relative_to(published), file
     yield from _list_step_links(published, *STEP_FOLDERS)

@@ -26,7 +26,7 @@ from llama_c4.report.seed_table import MAX_ROWS, render_seed_table
 from llama_c4.report.study_summary import build_studies, render_study_section
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.dynamics_records import load_dynamics
-from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
 from llama_c4.studies.question import read_question
 from llama_c4.studies.run_table import sort_by_rank
@@ -41,19 +41,22 @@ Drawings = Mapping[tuple[Plot, Layout], Markup]
 """(plot, layout) → inline SVG."""
 
 
-def write_report(run_dirs: Sequence[Path], out: Path, *, formats: Collection[str] = ()) -> None:
+def write_report(
+    run_dirs: Sequence[Path], out: Path, *, formats: Collection[str] = (), pool_code: bool = False
+) -> None:
     """Write an HTML report and its figure files; see `write_page`.
 
     Args:
         run_dirs: Run folders, or folders that contain run folders.
         out: The HTML file. Its parent folder is created if needed.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
+        pool_code: Treat runs that differ only in their user code as one recipe.
 
     Raises:
         TrainingError: The files cannot be written.
     """
     _check_out(out)
-    runs = sort_by_rank(_read_runs(run_dirs))
+    runs = sort_by_rank(_read_runs(run_dirs, pool_code=pool_code))
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
     write_page(runs, out, front=render_study_section(build_studies(runs), question), formats=formats)
 
@@ -121,17 +124,17 @@ def _check_out(out: Path) -> None:
         )
 
 
-def _read_runs(run_dirs: Sequence[Path]) -> list[RunSummary]:
+def _read_runs(run_dirs: Sequence[Path], *, pool_code: bool) -> list[RunSummary]:
     """Read the runs in all folders, without duplicates."""
-    runs: dict[Path, RunSummary] = {}
+    runs: list[RunSummary] = []
     for folder in run_dirs:
         folder_runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
         if not folder_runs:
             raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
-        runs |= {run.path: run for run in folder_runs}
+        runs += folder_runs
     if not runs:
         raise CheckpointError("a report needs at least one run folder, such as outputs/demo")
-    return list(runs.values())
+    return merge_runs(runs, pool_code=pool_code)
 
 
 def render_page(

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.checkpoint.run_folder import ACCEPTED_KEY
 from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
@@ -22,7 +23,8 @@ from llama_c4.metrics import formatting
 from llama_c4.published.linked_folder import is_foreign
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.plotting.palette import get_line_style
-from llama_c4.results.labels import find_differing_keys, format_setting_value
+from llama_c4.results.code_versions import CODE_SUFFIX
+from llama_c4.results.labels import find_differing_keys, format_setting_value, spell_key
 from llama_c4.results.run_summary import RunSummary
 
 # Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
@@ -103,7 +105,7 @@ def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, i
     keys = find_table_keys(runs)
     headings = [element("th", "run"), element("th", "state")]
     headings += [element("th.number", heading) for heading in ("final loss", "subset loss", "done")]
-    headings += [element("th", key) for key in keys]
+    headings += [element("th", spell_key(key)) for key in keys]
     headings += [element("th.number", heading) for heading in ("targets/s", "training")]
     rows = [_render_row(run, style_indices.get(run.path), keys) for run in runs]
     return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
@@ -165,7 +167,7 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
         EMPTY_MARKUP if is_only_run else render_metric_cards(run),
         element("h3", "How to reproduce"),
         _render_reproduction(run),
-        element("h3", f"Attempts: {len(run.lineage)}"),
+        element("h3", f"Attempts: {sum(ACCEPTED_KEY not in line for line in run.lineage)}"),
         _render_lineage(run),
         _render_collapsed("Settings", _render_settings(run)),
         _render_collapsed("Environment", _render_key_values(flatten_keys(run.environment))),
@@ -214,11 +216,11 @@ def _render_settings(run: RunSummary) -> Markup:
     rows = [
         element(
             "tr",
-            element("td.setting", key),
+            element("td.setting", spell_key(key)),
             element("td.setting", formatting.format_setting(value)),
             *_render_setting_doc(key),
         )
-        for key, value in run.settings.items()
+        for key, value in {**run.settings, **run.other_settings}.items()
     ]
     headings = [element("th", heading) for heading in ("setting", "value", "kind", "meaning")]
     return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
@@ -226,6 +228,8 @@ def _render_settings(run: RunSummary) -> Markup:
 
 def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
     """Render a setting's kind (such as whether it affects the results) and docstring from the current schema."""
+    if key.endswith(CODE_SUFFIX):
+        return element("td", "recipe"), element("td.muted", "Hash of the code, which differs between these runs.")
     leaf = leaves().get(to_schema_key(key))
     kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
     return element("td", kind), element("td.muted", doc)

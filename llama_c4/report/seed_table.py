@@ -12,7 +12,7 @@ from llama_c4.metrics import formatting
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
-from llama_c4.results.labels import find_differing_keys, format_setting_value
+from llama_c4.results.labels import find_differing_keys, format_setting_value, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.studies.ranking import CAPTION, RankingEntry, format_gap_to_best, format_loss_with_ci, rank_recipes
 
@@ -54,7 +54,7 @@ def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[s
     keys = find_differing_keys(
         [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for r in recipes]
     )
-    headings = [element("th", key) for key in keys]
+    headings = [element("th", spell_key(key)) for key in keys]
     headings += [element("th.number", loss_heading), element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", heading) for heading in (*(heading for heading, _ in other_columns), "seeds")]
     rows = []

@@ -22,6 +22,7 @@ from llama_c4.metrics import formatting
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.labels import spell_key
 from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.diagnostics import format_seed
@@ -63,18 +64,21 @@ TABLE_CAPTION = (
 )
 
 
-def read_studies(folder: Path, *, noise: float | None = None, paired: bool | None = None) -> list[Study]:
+def read_studies(
+    folder: Path, *, noise: float | None = None, paired: bool | None = None, pool_code: bool = False
+) -> list[Study]:
     """Read the studies below a folder: one per corpus and, for a campaign, per stage.
 
     Args:
         folder: A folder of runs, or a campaign's folder.
         noise: Known standard deviation across seeds, which replaces the estimates.
         paired: Force paired (True) or unpaired (False) tests; None chooses per test.
+        pool_code: Treat runs that differ only in their user code as one recipe.
 
     Raises:
         CheckpointError: The folder has neither runs nor a research question registered with `--ask`.
     """
-    runs = scan(folder)
+    runs = scan(folder, pool_code=pool_code)
     if not runs and read_question(folder) is None:
         raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
     groups = build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
@@ -163,7 +167,7 @@ def _suggest_next_steps(study: Study) -> Iterator[str]:
     ranking = study.ranking
     for key, end in study.boundary_optima.items():
         direction = "higher" if end == "highest" else "lower"
-        yield f"the loss is still decreasing at the {end} {_format_code(key)}: try {direction} values"
+        yield f"the loss is still decreasing at the {end} {_format_code(spell_key(key))}: try {direction} values"
     best, runner_up = ranking.entries[0], ranking.runner_up_difference
     if len(ranking.entries) < 2:
         yield "run a second recipe for comparison"
@@ -283,7 +287,9 @@ def _describe_omitted_rows(study: Study) -> list[str]:
 def _format_override(key: str, value: str) -> str:
     """Format a setting as an override, using the short form `model=tiny` if the value selects a config group."""
     group = key.removesuffix(".name")
-    return _format_code(f"{group if value in group_choices().get(group, ()) else key}={value}")
+    if key == "model.name" and "." in value:  # see `collapse_model_shape`
+        return _format_code(f"model._target_={value}")
+    return _format_code(f"{group if value in group_choices().get(group, ()) else spell_key(key)}={value}")
 
 
 def _format_recipe(label: str) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
+from llama_c4.results.code_versions import distinguish_code
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
@@ -72,7 +73,7 @@ def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRun
     """Find the configurations on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     groups: dict[str, list[RunSummary]] = {}
     # Also group by parent folder, because runs in different folders may have been trained with different code.
-    for run in next(iter(group_by_corpus(runs).values())):
+    for run in next(iter(group_by_corpus(distinguish_code(runs)).values())):
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
     recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
     return [

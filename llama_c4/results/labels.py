@@ -13,8 +13,9 @@ from itertools import takewhile
 from typing import Any
 
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
-from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
+from llama_c4.config.fields import ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
 from llama_c4.metrics import formatting
+from llama_c4.results.code_versions import CODE_SUFFIX
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY
 
 Settings = Mapping[str, Any]
@@ -22,6 +23,8 @@ Settings = Mapping[str, Any]
 MAX_LABEL_KEYS = 3
 """Maximum number of settings in a label, unless more are needed to distinguish the runs."""
 _MAX_VALUE_CHARS = 24
+_ENTRY_PREFIXES = tuple(f"{key}." for key in ENTRY_SCHEMAS)
+_RESERVED_MODEL_KEYS = ("model.name", "model.vocab_size", "model.context_length")
 
 
 def build_run_labels(runs: Sequence[Settings]) -> list[str]:
@@ -31,11 +34,32 @@ def build_run_labels(runs: Sequence[Settings]) -> list[str]:
     """
     collapsed_runs = [collapse_model_shape(settings) for settings in runs]
     keys = _select_label_keys(collapsed_runs, sorted(find_differing_keys(collapsed_runs), key=label_sort_key))
-    suffixes = [key.rpartition(".")[2] for key in keys]
+    suffixes = [_shorten_key(key) for key in keys]
     display_keys = {
-        key: key if suffixes.count(suffix) > 1 else suffix for key, suffix in zip(keys, suffixes, strict=True)
+        key: spell_key(key) if suffixes.count(suffix) > 1 else suffix
+        for key, suffix in zip(keys, suffixes, strict=True)
     }
     return [_format_label(settings, display_keys) for settings in collapsed_runs]
+
+
+def spell_key(key: str) -> str:
+    """Write a stored key as users type it, such as `model.width` for `model.init_args.width`.
+
+    Keys of a custom optimizer, schedule or data class keep their stored form, which existing JSON outputs contain.
+    """
+    if not key.startswith(("model.", *_ENTRY_PREFIXES)):
+        return key
+    head, _, argument = key.partition(".init_args.")
+    if argument:
+        return key if f"{head}.{argument}" in _RESERVED_MODEL_KEYS else f"{head}.{argument}"
+    return key.removesuffix("class_path") + "_target_" if key.endswith(".class_path") else key
+
+
+def _shorten_key(key: str) -> str:
+    """Keep a key's last part and, for a parameter group, auxiliary loss or callback, its name."""
+    name = "code" if key.endswith(CODE_SUFFIX) else spell_key(key).rpartition(".")[2]
+    prefix = next((prefix for prefix in _ENTRY_PREFIXES if key.startswith(prefix)), None)
+    return f"{key.removeprefix(prefix).partition('.')[0]}.{name}".removesuffix("._target_") if prefix else name
 
 
 def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
@@ -63,7 +87,12 @@ def _get_value(settings: Settings, key: str) -> Any:
 
 
 def collapse_model_shape(settings: Settings) -> Settings:
-    """Replace the model's shape settings with its preset name, such as 20m, if they match a preset."""
+    """Replace the model's shape settings with its preset name, such as 20m, if they match a preset.
+
+    A custom model is named by its import path.
+    """
+    if target := settings.get("model.class_path"):
+        return {key: value for key, value in settings.items() if key != "model.class_path"} | {"model.name": target}
     shape = tuple(size for field in SHAPE_FIELDS if isinstance(size := settings.get(f"model.{field}"), int))
     name = get_model_names().get(shape)
     if name is None:
@@ -99,9 +128,14 @@ def label_sort_key(key: str) -> tuple[bool, bool, bool]:
 
 @cache
 def is_recipe_key(key: str) -> bool:
-    """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them."""
+    """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them.
+
+    So are callbacks, because `RunSummary.settings` omits those that only observe.
+    """
     leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
-    return key not in (SEED_KEY, DATA_SEED) and (leaf is None or leaf[0].kind == "recipe")
+    return key not in (SEED_KEY, DATA_SEED) and (
+        leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks.")
+    )
 
 
 def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:

@@ -15,14 +15,15 @@ from __future__ import annotations
 import math
 import re
 import socket
-from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from llama_c4.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
+from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
 from llama_c4.log import get_logger
@@ -30,7 +31,9 @@ from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.metrics.readers import read_json, read_lines, read_settings
 from llama_c4.metrics.records import Record
 from llama_c4.published.linked_folder import as_run_folder, is_published
+from llama_c4.results.code_versions import distinguish_code
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
+from llama_c4.runtime.user_code.record import Versions, read_versions
 
 logger = get_logger(__name__)
 
@@ -52,11 +55,12 @@ class RunSummary:
     """A snapshot of a run folder.
 
     Attributes:
-        settings: Dotted key → value from config.yaml, in file order.
+        settings: Dotted key → value from config.yaml, in file order, except for `other_settings`. See also
+            `code_versions.distinguish_code`.
         status: Contents of status.json; empty if the file is missing.
         result: Contents of result.json; empty until the run has ended.
         environment: Contents of environment.json.
-        lineage: Lines of lineage.jsonl, one each time the run was started or resumed.
+        lineage: Lines of lineage.jsonl, one each time the run was started or resumed, or accepted an edit.
         records: Lines of metrics.jsonl. NaN and infinity are restored from their "<field>_nonfinite" entries.
         faults: Error messages for corrupt data, each with its file and line.
         has_process: Whether a process holds the folder's lock; None if this machine cannot determine that.
@@ -65,6 +69,9 @@ class RunSummary:
         has_state: Whether there is a checkpoint to evaluate or resume from.
         published: The original folder of a published run; otherwise None. Such a run is read through `path`, a folder
             of links to its files.
+        other_settings: The entries of config.yaml that never distinguish runs: callbacks that only observe, a custom
+            model's parameter counts, and unset options of parameter groups.
+        code: The recorded versions of the user's code.
     """
 
     path: Path
@@ -80,6 +87,8 @@ class RunSummary:
     evaluations: tuple[Record, ...] = ()
     has_state: bool = True
     published: Path | None = None
+    other_settings: Mapping[str, Any] = field(default_factory=dict)
+    code: Versions = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -257,8 +266,17 @@ def _defines_recipe(key: str, is_full_batch: bool) -> bool:
     if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
     leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
-    is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS
+    is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS or key.startswith("callbacks.")
     return is_recipe or (is_full_batch and key == "training.micro_batch_size")
+
+
+def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:
+    """Check whether a key of config.yaml belongs to `RunSummary.other_settings`."""
+    if key.startswith("callbacks.") and not settings.get(f"callbacks.{key.split('.')[1]}.affects_training"):
+        return True
+    is_new_section = key.startswith(("model.", "optim.groups.", "aux_losses.", "callbacks."))
+    is_unset_option = key.startswith("optim.groups.") and ".init_args." not in key and settings[key] is None
+    return key in COUNTED_KEYS or is_unset_option or (is_new_section and key.endswith(".init_args"))
 
 
 def read_run(run_dir: Path) -> RunSummary:
@@ -275,9 +293,18 @@ def read_run(run_dir: Path) -> RunSummary:
     status = read_json(run_dir / "status.json", errors)
     errors += status.get("read_errors", ())
     evaluations = read_lines(run_dir / "evaluations.jsonl", errors)
+    settings = read_settings(run_dir / "config.yaml", errors)
+    other_settings = {key: value for key, value in settings.items() if _is_other_setting(key, settings)}
+    try:
+        code = read_versions(run_dir)
+    except CheckpointError as error:
+        code = {}
+        errors.append(str(error))
     return RunSummary(
         path=run_dir.resolve(),
-        settings=read_settings(run_dir / "config.yaml", errors),
+        settings={key: value for key, value in settings.items() if key not in other_settings},
+        other_settings=other_settings,
+        code=code,
         status=status,
         result=read_json(run_dir / "result.json", errors),
         environment=read_json(run_dir / "environment.json", errors),
@@ -291,10 +318,11 @@ def read_run(run_dir: Path) -> RunSummary:
     )
 
 
-def scan(folder: Path) -> list[RunSummary]:
+def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     """Read every run folder at or below a folder, sorted by path. For a sweep's job folder, read that sweep's runs.
 
     Subfolders of run folders, token caches, hidden folders and runs archived by a restart (NAME.old-N) are skipped.
+    Runs with different user code get different settings, unless `pool_code` is set.
 
     Raises:
         CheckpointError: The folder does not exist.
@@ -303,7 +331,12 @@ def scan(folder: Path) -> list[RunSummary]:
         raise CheckpointError(f"{folder} is not a folder. Pass the folder that contains the runs (run.output_dir).")
     runs = [read_run(path) for path in _read_planned_runs(folder) or find_run_folders(folder)]
     _warn_about_foreign_runs(runs)
-    return runs
+    return distinguish_code(runs, pool_code=pool_code)
+
+
+def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[RunSummary]:
+    """Combine runs that were read separately: remove duplicates, and distinguish their code as `scan` does."""
+    return distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code)
 
 
 def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:

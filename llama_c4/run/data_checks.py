@@ -28,6 +28,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.workers import num_data_shards
 from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_code import check_cache_code
 from llama_c4.data.cache_match import (
     OTHER_SETTINGS,
     check_cache,
@@ -38,6 +39,7 @@ from llama_c4.data.cache_match import (
 from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
+from llama_c4.run.code_changes import needs_restart
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.loggers import check_loggers
 from llama_c4.runtime.torchrun_env import read_rank_info
@@ -73,10 +75,10 @@ def is_finished(config: RunConfig, folder: Path) -> bool:
     """Check whether the run has finished in `folder`, without writing anything.
 
     Raises:
-        CheckpointError: The run cannot use the folder, for example because the folder holds another run.
+        CheckpointError: The run cannot use the folder, for example because it holds another run or the code changed.
     """
     check_usable(folder)
-    if not (folder / CONFIG_FILE).exists():
+    if not (folder / CONFIG_FILE).exists() or needs_restart(config, folder):
         return False
     return check_same_run(
         folder,
@@ -234,8 +236,8 @@ def open_run_cache(config: RunConfig, *, command: str | None = None) -> TokenCac
     Args:
         command: The command that prepares the cache, for error messages.
     Raises:
-        DataError: The cache is missing, incomplete or corrupt, or its source, tokenizer, vocabulary or document
-            separator differs from the config.
+        DataError: The cache is missing, incomplete or corrupt, or its source, tokenizer, vocabulary, document
+            separator or data class differs from the config.
     """
     try:
         cache = TokenCache.open(Path(config.data.cache_dir), command=command)
@@ -244,7 +246,9 @@ def open_run_cache(config: RunConfig, *, command: str | None = None) -> TokenCac
         if command is None or command in str(error):
             raise
         raise DataError(f"{error}{PREPARE_HINT}{command}") from None
-    check_document_token(cache, config.model)  # preparing the cache again would not fix this error
+    # Preparing the cache again would not fix these errors.
+    check_document_token(cache, config.model)
+    check_cache_code(config.data, accept=config.run.code_change == "accept")
     return cache
 
 

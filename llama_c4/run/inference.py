@@ -25,11 +25,13 @@ from llama_c4.evaluation.text import compute_text_loss, generate_text
 from llama_c4.log import get_logger
 from llama_c4.metrics.readers import read_lines
 from llama_c4.metrics.records import FIELDS_BY_KIND
+from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.published.import_run import resolve_weights_path
+from llama_c4.run.stored_model import resolve_stored_model
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.process_state import restore_process_state
 
@@ -57,11 +59,12 @@ class LoadedRun:
     Attributes:
         path: The checkpoint or export that the weights were loaded from.
         config: The run's config.
-        model: A `torch.nn.Module`: token ids [B, T] → logits [B, T, V].
+        model: A `torch.nn.Module`: token ids [B, T] → logits [B, T, V]. For a custom model, this is your own module.
     """
 
     def __init__(self, weights: Weights, config: RunConfig, runtime: Runtime, model: LanguageModel) -> None:
-        self.path, self.config, self.model = weights.path, config, model
+        self.path, self.config, self.model = weights.path, config, unwrap_model(model)
+        self.language_model = model.eval()  # `model` with the interface that evaluation and generation use
         self.weights, self.runtime = weights, runtime
         # The weights with their checkpoint's metadata; None if they come from a plain safetensors file.
         self.state = weights if isinstance(weights, StoredWeights) else None
@@ -72,10 +75,17 @@ class LoadedRun:
         With `worker=None`, load the weights of a single-model run, or the mean over the workers of a packed run.
 
         Raises:
-            CheckpointError: There is no such worker.
+            CheckpointError: There is no such worker, or the weights do not fit the model.
         """
-        self.model.load_state_dict(dict(self.weights.select(worker)))
-        return self.model
+        weights = dict(self.weights.select(worker))
+        try:
+            self.language_model.load_state_dict(weights)
+        except RuntimeError as error:
+            raise CheckpointError(
+                f"{self.path}: the weights do not fit the model ({' '.join(str(error).split())[:400]}). If its code "
+                "has changed, restore it or use the run's copy with --trust-code (in Python, trust_code=True)."
+            ) from error
+        return self.language_model
 
     @cached_property
     def cache(self) -> TokenCache:
@@ -131,7 +141,7 @@ class LoadedRun:
     ) -> Iterator[str]:
         """Yield the continuation piece by piece as it is generated, without the prompt. See `generate`."""
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
-        return generate_text(self.model, self.tokenizer, text, sampling, runtime=self.runtime)
+        return generate_text(self.language_model, self.tokenizer, text, sampling, runtime=self.runtime)
 
     def loss(self, text: str) -> float:
         """Compute the mean cross-entropy of a text, in nats per token.
@@ -143,7 +153,7 @@ class LoadedRun:
         Raises:
             UserError: The tokenizer is unavailable, or the text is empty.
         """
-        return compute_text_loss(self.model, self.tokenizer, text, runtime=self.runtime)
+        return compute_text_loss(self.language_model, self.tokenizer, text, runtime=self.runtime)
 
     def records(self, kind: str = "train") -> list[dict[str, Any]]:
         """Return the run's metric records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
@@ -174,6 +184,7 @@ def load(
     *,
     device: Literal["auto", "cpu", "cuda"] = "auto",
     cache_dir: str | Path | None = None,
+    trust_code: bool = False,
 ) -> LoadedRun:
     """Load a trained model on any machine.
 
@@ -184,33 +195,49 @@ def load(
         worker: The worker index in a packed run. None selects the mean of all workers.
         device: The device to load to. `auto` uses a GPU if one is available.
         cache_dir: The run's token cache, which holds the tokenizer, if it has been moved.
+        trust_code: Build a custom model from the code that was copied into the run folder, and let the run's config
+            call any function. Use it only for runs that you trust. By default, the model must be an `nn.Module` class
+            in your own environment, and a warning is logged if its code has changed since training.
     Raises:
-        UserError: The path has nothing to load, or the worker or device does not exist.
+        UserError: The path has nothing to load, the worker or device does not exist, or the model needs `trust_code`.
     """
     overrides = [] if device == "auto" else [f"runtime.device={device}"]
     if cache_dir is not None:
         overrides.append(format_override("data.cache_dir", str(cache_dir)))
-    return load_with_overrides(resolve_weights_path(Path(path).expanduser()), worker, overrides)
+    return load_with_overrides(resolve_weights_path(Path(path).expanduser()), worker, overrides, trust_code=trust_code)
 
 
-def load_with_overrides(path: Path, worker: int | None, overrides: Sequence[str]) -> LoadedRun:
+def load_with_overrides(
+    path: Path, worker: int | None, overrides: Sequence[str], *, trust_code: bool = False
+) -> LoadedRun:
     """Load a model like `load`, with overrides of `runtime` and `data.cache_dir`."""
-    run = open_run(path, overrides, local_overrides=[*PORTABLE_OVERRIDES, *overrides])
+    run = open_run(
+        path, overrides, local_overrides=[*PORTABLE_OVERRIDES, *overrides], trust_code=trust_code, strict=False
+    )
     if run.state is not None:
         check_model_selection(run.config.topology, worker, source=run.path)
     run.take(worker)  # loads the weights into the model
     return run
 
 
-def open_run(path: Path, overrides: Sequence[str], *, local_overrides: Sequence[str] | None = None) -> LoadedRun:
+def open_run(
+    path: Path,
+    overrides: Sequence[str],
+    *,
+    local_overrides: Sequence[str] | None = None,
+    trust_code: bool = False,
+    strict: bool = True,
+) -> LoadedRun:
     """Read a run's weights and build its model, without loading the weights into it; see `LoadedRun.take`.
 
     Args:
         path: As for `load`.
         overrides: Applied to the run's config.
         local_overrides: Used instead of `overrides` to build the runtime and the model. None uses `overrides`.
+        trust_code: As for `load`.
+        strict: Raise an error instead of warning if a custom model's code has changed.
     Raises:
-        CheckpointError: There is no valid checkpoint.
+        CheckpointError: There is no valid checkpoint, or `resolve_stored_model` rejects the model.
         ConfigError: An override is invalid, or this machine does not support a setting.
     """
     override_lists = (overrides, overrides if local_overrides is None else local_overrides)
@@ -229,5 +256,6 @@ def open_run(path: Path, overrides: Sequence[str], *, local_overrides: Sequence[
             )
         config, local_config = (load_config(folder, args) for args in override_lists)
         weights = Weights(path=file, weights=read_weights_file(file, config.model), workers={})
+    local_config = resolve_stored_model(local_config, weights.path, overrides, trust_code=trust_code, strict=strict)
     runtime = build_runtime(local_config.runtime)
     return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime))

@@ -27,6 +27,7 @@ from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
+from llama_c4.run.code_changes import record_run_code
 from llama_c4.run.data_checks import can_extend
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import SharedContext, Trainable
@@ -36,8 +37,12 @@ from llama_c4.training_plan import Progress
 
 
 def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
-    """Lock the run folder for this process. Raises CheckpointError if it is in use or holds another run."""
-    return RunFolder.claim(
+    """Lock the run folder for this process, and record the user's code in it unless the run has finished.
+
+    Raises:
+        CheckpointError: The folder is in use, holds another run, or was trained with other code.
+    """
+    folder = RunFolder.claim(
         path,
         config_yaml=to_yaml(config),
         differences=lambda saved: list_recipe_differences(load_config(saved), config),
@@ -45,6 +50,13 @@ def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
         extend=config.training.extend,
         can_extend=lambda saved: can_extend(saved, config),
     )
+    try:
+        if not folder.is_finished:
+            folder.user_code = record_run_code(config, path)
+    except BaseException:
+        folder.release()
+        raise
+    return folder
 
 
 # --- records ----------------------------------------------------------------------------------------------------------

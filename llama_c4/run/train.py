@@ -11,27 +11,31 @@ from pathlib import Path
 from llama_c4.checkpoint.run_folder import log_already_finished
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.schema import CustomOptimConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.run.build import build_engine, build_training_stream, check_tuning, set_up_run
+from llama_c4.run.code_changes import check_same_code, list_training_digests, resolve_code_changes
 from llama_c4.run.data_checks import RunInputs, is_done, open_run_cache
 from llama_c4.run.data_parallel.follower import run_follower
 from llama_c4.run.data_parallel.spawn import receive_run, start_local_ranks
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.extensions import check_extensions
 from llama_c4.run.hydra.job import find_active_job, run_hydra_job, scratch_job, start_job
 from llama_c4.run.lifecycle import Run
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.memory_fit import check_memory
+from llama_c4.run.model_checks import check_custom_model
 from llama_c4.run.probes import build_dynamics_recorder, build_shared_context
 from llama_c4.run.storage import claim_run_folder
 from llama_c4.runtime.distributed import DistributedStop, init_distributed
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
 from llama_c4.runtime.torchrun_env import read_rank_info, wait_for_rank_zero_error
+from llama_c4.runtime.user_code.snapshot import list_targets
 
 logger = get_logger(__name__)
 
@@ -59,6 +63,8 @@ def run_training(
         TrainingError: Training failed. The run folder records the reason.
     """
     run_dir = run_folder(config) if resume is None else resume
+    if read_rank_info().rank == 0:
+        resolve_code_changes([(config, run_dir)])
     # Check this before opening the token cache, which may have been deleted since the run finished.
     if inputs is None and resume is None and is_done(config):
         log_already_finished(run_dir)
@@ -87,13 +93,22 @@ def run_training(
         config, runtime = set_up_run(config, ranks=ranks, folder=run_dir)
         check_tuning(config, runtime)
         check_memory(config, runtime)
+        # User code is validated before the run folder exists, with a temporary directory as Hydra's output directory.
+        target_keys = [key for key, _, _ in list_targets(config) if not key.startswith("data")]
+        if target_keys:
+            with scratch_job(hydra_job):
+                runtime = check_custom_model(config, runtime)
+                check_extensions(config)
         seed = broadcast_to_workers(config.runtime.seed, 1)[0]
         seed_global_generators(seed)
         stream = build_training_stream(config, cache, plan, runtime)
         stack.callback(stream.close)
-        has_user_code = isinstance(config.optim, CustomOptimConfig)
+        has_user_code = any(key.startswith(("model", "optim")) for key in target_keys)
         with scratch_job(hydra_job) if has_user_code else nullcontext():
             engine = build_engine(config, runtime, plan)
+        if target_keys and ranks.size > 1:
+            expected = ranks.broadcast(list_training_digests([config]))
+            check_same_code(config, expected, reason="rank 0 imported it. Start again in a new process.")
         shared = build_shared_context(config.evaluation, inputs, runtime, stop)
         folder = stack.enter_context(claim_run_folder(config, run_dir)) if ranks.is_rank_zero else None
         if ranks.broadcast(folder is not None and folder.is_finished):
@@ -102,14 +117,13 @@ def run_training(
             return 0
         stack.enter_context(start_job(config, run_dir))
         if has_user_code:
-            # The first engine only validated the user's optimizer, in a temporary output directory. Build it again,
-            # because the optimizer's constructor may store or write to the output directory, which now exists.
+            # Build the engine again: a constructor may store or write to the output directory, which now exists.
             del engine
             gc.collect()
             seed_global_generators(seed)
             engine = build_engine(config, runtime, plan)
         if folder is None:
-            return run_follower(config, shared, stream, engine)
+            return run_follower(config, shared, stream, engine, run_dir)
         display = build_display(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets
         )

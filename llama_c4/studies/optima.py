@@ -18,11 +18,13 @@ from typing import Any, TypeGuard
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
+from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
-from llama_c4.results.labels import build_run_labels, find_differing_keys
+from llama_c4.results.labels import build_run_labels, find_differing_keys, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
 from llama_c4.stats.optimum_transfer import Transfer, fit_transfer
@@ -145,7 +147,7 @@ def estimate_optima(
 
     Args:
         runs: The runs of the sweep.
-        key: The hyperparameter's dotted key.
+        key: The hyperparameter's dotted key, as it is typed or stored.
         tie: Equivalence margin, in nats per token.
         noise: Standard deviation across seeds, known from other runs; it replaces the estimates.
 
@@ -156,7 +158,7 @@ def estimate_optima(
     groups: dict[str, dict[float, RecipeRuns]] = {}
     for recipe in recipes:
         run = recipe.runs[0]
-        if _is_number(value := run.settings.get(key)):
+        if _is_number(value := run.settings.get(to_stored_key(key, run.settings))):
             groups.setdefault(_drop_setting(run, key).recipe, {})[value] = recipe
     swept = {identity: list(group.values()) for identity, group in groups.items() if len(group) > 1}
     if not swept:
@@ -176,7 +178,7 @@ def estimate_optima(
         tie,
         responses,
         _fit_size_scaling(key, responses),
-        _describe_unused_recipes(key, unused) + _check_runs(responses),
+        list_code_warnings(runs) + _describe_unused_recipes(key, unused) + _check_runs(responses),
     )
 
 
@@ -184,7 +186,9 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
     """Fit the scaling of the optimum with model size; None unless the responses differ only in model size."""
     runs = [optimum.runs[0] for optimum in responses if optimum.runs]
     varying_keys = [
-        name for name in find_differing_keys([run.settings for run in runs]) if name not in (key, SEED_KEY, DATA_SEED)
+        name
+        for name in find_differing_keys([_drop_setting(run, key).settings for run in runs])
+        if name not in (SEED_KEY, DATA_SEED)
     ]
     if any(optimum.scale is not LOG_SCALE for optimum in responses) or not all(
         name.startswith("model.") for name in varying_keys
@@ -263,6 +267,7 @@ def _is_number(value: object) -> TypeGuard[float]:
 
 
 def _drop_setting(run: RunSummary, key: str) -> RunSummary:
+    key = to_stored_key(key, run.settings)
     return dataclasses.replace(run, settings={name: value for name, value in run.settings.items() if name != key})
 
 
@@ -271,7 +276,7 @@ def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeR
         return f"--over {key}: no run has a final loss yet. Check their progress with `llama-c4 runs`."
     settings = [run.settings for run in runs]
     varying = [
-        name
+        spell_key(name)
         for name in find_differing_keys(settings)
         if name != SEED_KEY and all(_is_number(s.get(name)) for s in settings)
     ]
@@ -361,7 +366,8 @@ def suggest_next_sweep(optimum: Optimum) -> str:
         overrides = to_overrides(config)
     except ConfigError:
         return ""
-    fixed = [item for item in overrides if item.partition("=")[0] not in (optimum.key, SEED_KEY)]
+    swept_keys = (to_stored_key(optimum.key, run.settings), SEED_KEY)
+    fixed = [item for item in overrides if to_stored_key(item.partition("=")[0], run.settings) not in swept_keys]
     swept = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED_KEY, seeds))]
     is_in_output_dir = Path(config.run.output_dir).resolve() == run.path.parent
     output_override = format_override(

@@ -8,15 +8,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.log import get_logger
 from llama_c4.metrics.records import Record
+from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
-from llama_c4.results.labels import find_differing_keys
+from llama_c4.results.labels import find_differing_keys, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.ranking import RankingEntry, rank_recipes
 
+logger = get_logger(__name__)
 
-def recipes(folder: str | Path) -> list[dict[str, Any]]:
+
+def recipes(folder: str | Path, *, pool_code: bool = False) -> list[dict[str, Any]]:
     """Summarize the runs at or below a folder, one dict per recipe, for `pandas.DataFrame`. Does not import torch.
 
     Losses are in nats per token, and unknown values are None. The keys are:
@@ -33,11 +37,17 @@ def recipes(folder: str | Path) -> list[dict[str, Any]]:
         diverged             number of diverged runs; a recipe with a diverged run has no mean
         runs                 the run folders
         optim.lr, …          every setting in which the recipes differ
+        model._code_, …      the hash of a `_target_`'s code, if the runs differ in it
 
+    Args:
+        pool_code: Treat runs that differ only in the code of a `_target_` as one recipe.
     Raises:
         UserError: The folder does not exist.
     """
-    return build_recipe_rows(scan(Path(folder)))
+    runs = scan(Path(folder), pool_code=pool_code)
+    for warning in list_code_warnings(runs):
+        logger.warning(warning)
+    return build_recipe_rows(runs)
 
 
 def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
@@ -87,5 +97,5 @@ def _build_row(
         "seeds": sum(map(math.isfinite, losses.values())),
         "diverged": sum(run.is_diverged for run in recipe.runs),
         "runs": [str(run.place) for run in recipe.runs],  # place: the run's folder, as shown to users
-        **{key: recipe.runs[0].settings.get(key) for key in differing_keys},
+        **{spell_key(key): recipe.runs[0].settings.get(key) for key in differing_keys},
     }

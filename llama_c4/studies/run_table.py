@@ -23,6 +23,7 @@ from rich.text import Text
 
 from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
+from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.labels import build_run_labels, strip_recipe_hash
@@ -134,10 +135,10 @@ def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
     return {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.place, root) for run in runs}
 
 
-def print_runs(folder: Path) -> None:
+def print_runs(folder: Path, *, pool_code: bool = False) -> None:
     """Print the runs at or below a folder, best first: a table on a terminal, tab-separated values elsewhere."""
     is_first_use = folder == Path("outputs") and not folder.exists()
-    runs = [] if is_first_use else sort_by_rank(scan(folder))
+    runs = [] if is_first_use else sort_by_rank(scan(folder, pool_code=pool_code))
     if not sys.stdout.isatty():
         sys.stdout.write(format_tsv(runs))
         return
@@ -240,6 +241,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     if num_contenders := _count_contenders(runs):
         others = format_count(num_contenders, "other recipe")
         footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
+    footnotes += list_code_warnings(runs)
     return footnotes + [
         f"corrupt: {formatting.escape_control_characters(error)}"
         for run in runs

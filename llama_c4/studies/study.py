@@ -20,9 +20,10 @@ from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
 from llama_c4.metrics import formatting
 from llama_c4.metrics.records import Record
+from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import RecipeRuns, find_recipes_near, get_final_loss, group_by_recipe
-from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
 from llama_c4.stats.seed_variance import Losses, SeedVariance, estimate_moderated_variance
 
@@ -103,12 +104,12 @@ class LossTable:
         return self.losses, self.noise
 
 
-def read_final_losses(paths: Sequence[Path]) -> LossTable:
+def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> LossTable:
     """Read the final losses of the finished runs in the given folders.
 
-    Runs that differ only in their seeds form a configuration. If there is only one configuration and a seed occurs in
-    several folders, the folders are compared with each other. If no configuration has two seeds, the variance is
-    estimated from the other runs in the same parent folders.
+    Runs that differ only in their seeds (and with `pool_code`, in their user code) form a configuration. If there is
+    only one configuration and a seed occurs in several folders, the folders are compared with each other. If no
+    configuration has two seeds, the variance is estimated from the other runs in the same parent folders.
 
     Raises:
         CheckpointError: There is nothing to compare, or the losses are not comparable.
@@ -116,7 +117,7 @@ def read_final_losses(paths: Sequence[Path]) -> LossTable:
     runs_by_path = [[read_run(path)] if (path / "config.yaml").is_file() else scan(path) for path in paths]
     if empty := [path for path, runs in zip(paths, runs_by_path, strict=True) if not runs]:
         raise CheckpointError(f"{empty[0]} contains no run folder. Pass a folder with a config.yaml, or its parent.")
-    runs = list({run.path: run for group in runs_by_path for run in group}.values())
+    runs = merge_runs((run for group in runs_by_path for run in group), pool_code=pool_code)
     _check_same_validation_split(runs)
     scope = _choose_scope(runs)
     warnings = _describe_unfinished_runs(runs, scope)
@@ -130,6 +131,7 @@ def read_final_losses(paths: Sequence[Path]) -> LossTable:
     if len(precisions) > 1:
         examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
         warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
+    warnings += list_code_warnings(runs)
     recipes = group_by_recipe(runs)
     finished_by_path = [[run for run in group if _get_final_loss(run, scope) is not None] for group in runs_by_path]
     if len(recipes) == 1 and len(paths) > 1 and _have_common_seed(finished_by_path):

@@ -83,14 +83,14 @@ def test_malformed_files_are_rejected(text: str, expected: str, tmp_path: Path) 
 
 def test_all_errors_are_reported_at_once(tree: dict[str, Any]) -> None:
     tree["name"] = "a/b"
-    tree["stages"]["first"]["axes"]["optim.lrr"] = [1, 2]
+    tree["stages"]["first"]["axes"]["training.batch_token"] = [1, 2]
     tree["stages"]["first"]["promote"] = {"top": 99, "ties": ["lr"]}
     tree["stages"]["second"]["overrides"] = ["optim.beta2=0.9", "run.name=x", "runtime.seed=3"]
     tree["stages"]["third"]["promote"] = {"top": 1}
     errors = collect_errors(tree)
     for key in (
         "name=a/b",
-        "stages.first.axes.optim.lrr: unknown setting or group optim.lrr. Did you mean optim.lr",
+        "stages.first.axes.training.batch_token: unknown setting or group training.batch_token. Did you mean training.",
         "stages.first.promote.top=99",
         "stages.first.promote.ties: unknown setting lr",
         "stages.second.overrides: sets optim.beta2",

@@ -21,6 +21,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import DataConfig, MarkovConfig, TextConfig, TokenFilesConfig
 from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_code import check_cache_code, record_cache_code
 from llama_c4.data.cache_match import check_cache, find_capacity_error
 from llama_c4.data.preparation.markov import MarkovPreparation
 from llama_c4.data.preparation.packed_rows import PackedTextPreparation, TokenFilesPreparation
@@ -41,6 +42,7 @@ def prepare(
     context_length: int,
     train_tokens_needed: int | None,
     verify: bool = False,
+    accept_code_change: bool = False,
     progress: bool,
 ) -> TokenCache:
     """Build the token cache at `data.cache_dir`, or reuse, resume or extend an existing cache.
@@ -56,6 +58,7 @@ def prepare(
         train_tokens_needed: Tokens that the run's loader needs (see `shuffle_order.count_required_tokens`). Used for
             Hub data and token files if `data.train_tokens` is null.
         verify: Only check an existing cache against the config and its checksums.
+        accept_code_change: Reuse or extend the cache although its custom data class has been edited.
         progress: Show progress on stderr.
     Returns:
         The opened cache.
@@ -90,12 +93,14 @@ def prepare(
                 data, vocab_size=vocab_size, train_tokens_needed=train_tokens_needed, display=display
             )
         cache = _open_existing(path)
+        check_cache_code(data, accept=accept_code_change)
         if verify or (cache is not None and preparation.is_large_enough(cache)):
             cache = cache or TokenCache.open(path)  # raises the error for a missing cache
             preparation.check_existing(cache)
             skip_saving_paths = verify or (path / SOURCE_PATHS_FILE).exists() or not os.access(path, os.W_OK)
         else:
             cache, skip_saving_paths = _build_cache(path, preparation), False
+            record_cache_code(data)
         if not skip_saving_paths and not isinstance(data, MarkovConfig):
             _save_source_locations(path, data)
     if cache.train.num_blocks(context_length) == 0:

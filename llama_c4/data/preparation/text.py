@@ -10,6 +10,7 @@ from typing import Any, cast
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, FilesConfig, HubConfig, TextConfig
 from llama_c4.data.cache import CACHE_FORMAT, CACHE_TOKENIZER_FILE, CACHE_VERSION, TokenCache
+from llama_c4.data.cache_code import describe_data_code
 from llama_c4.data.cache_match import (
     check_tokenizer_file,
     compare_files,
@@ -83,7 +84,7 @@ class TextPreparation:
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         source = build_source(self._data, temporary_dir=working_folder.path / "corpus", legacy=self._legacy)
         settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
-        request = {**settings, "tokenizer": self._describe_requested_tokenizer()}
+        request = {**settings, "tokenizer": self._describe_requested_tokenizer(), **describe_data_code(self._data)}
         # llama_c4 0.1.0 saved its progress without a hash of the validation files. Resume such a preparation if the
         # old rules for reading files give the same documents.
         if not (working_folder.was_started_with(request) and self._matches_legacy_reading(source)):

@@ -25,7 +25,7 @@ class CustomCorpus:
     """A document source over a custom class, which is imported only when documents are read.
 
     Args:
-        data: The class path and its arguments. The corpus is identified only by these settings.
+        data: The class path and its arguments. They identify the corpus; `data.cache_code` checks its code.
     """
 
     def __init__(self, data: CustomDataConfig) -> None:

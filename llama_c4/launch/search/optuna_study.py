@@ -10,6 +10,7 @@ from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import to_stored_key
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.sweep import Job
 from llama_c4.launch.search.search_space import SearchSpace
@@ -49,6 +50,7 @@ def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str
         return error.messages
     added_keys = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
     changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
+    added_keys |= {to_stored_key(key, changes) for key in added_keys}
     return [text for key, text in changes.items() if not added_keys & {key, key.partition(".")[0]}]
 
 

@@ -42,6 +42,7 @@ from llama_c4.launch.search.sweeper_config import OPTUNA_SWEEPER
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
 from llama_c4.launch.sweeps.cost_forecast import check_data
 from llama_c4.log import get_logger
+from llama_c4.run.code_changes import resolve_sweep_code_changes
 from llama_c4.run.hydra.job import read_loss
 from llama_c4.run.hydra.settings import make_launch_directory_importable
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
@@ -200,6 +201,10 @@ class Search:
             self._trials.append(trial := _Trial(number, overrides, loss=loss))
             with suppress(ConfigError):  # an invalid trial has no run folder
                 trial.job = self._plan_job(trial)
+        resolve_sweep_code_changes(
+            (trial.job.config for trial in self._trials if trial.job),
+            restart_hint="or choose another hydra.sweeper.study_name and run.output_dir (the study has the old losses)",
+        )
 
     def launch_trials(self, batch: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
         """Train the trials (given by their overrides) that have no result yet, and return one result per trial."""
@@ -238,6 +243,7 @@ class Search:
 
     def _train(self, jobs: Sequence[Job]) -> list[str]:
         """Run the jobs that have neither finished nor diverged, and return the launcher's failure reports."""
+        resolve_sweep_code_changes(job.config for job in jobs)
         pending = [job for job in jobs if job.config.run.on_finished == "restart" or read_loss(job.config) is None]
         if not pending:
             return []

@@ -10,6 +10,7 @@ are not submitted again, and the folder is named by a hash of the remaining runs
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import json
 import os
@@ -17,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from llama_c4.checkpoint.run_folder import OLD_LABEL
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.formatting import format_count, quote_path
@@ -48,6 +50,7 @@ from llama_c4.run.data_checks import is_finished
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.runtime.atomic_io import write_json, write_text
+from llama_c4.runtime.user_code.snapshot import list_targets
 
 logger = get_logger(__name__)
 
@@ -159,7 +162,10 @@ def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
     """Return the sweep's job folder: next to its runs, and named by a hash of the runs and the launcher."""
     # `recipe_identity` is the hash of the settings that affect a run's result.
     runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
-    digest = hashlib.sha256(json.dumps([on, runs]).encode()).hexdigest()
+    # After a restart with new code, the earlier folder's jobs count as done, so the runs need another folder.
+    custom_runs = [run_folder(job.config) for job in jobs if any(list_targets(job.config))]
+    restarts = sum(len([*run.parent.glob(f"{glob.escape(run.name)}.{OLD_LABEL}-*")]) for run in custom_runs)
+    digest = hashlib.sha256(json.dumps([on, runs, restarts] if restarts else [on, runs]).encode()).hexdigest()
     candidates = [directory / f"{on}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
     existing = [path for path in candidates if path.is_dir() and not path.is_symlink()]
     return (existing or [path for path in candidates if not path.is_symlink()] or candidates)[0]

@@ -30,6 +30,7 @@ from llama_c4.launch.sweeps.cost_forecast import open_data
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
 from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_widening, split_widen
 from llama_c4.log import get_logger
+from llama_c4.run.code_changes import resolve_sweep_code_changes
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra.job import check_job_settings, load_callbacks
@@ -163,6 +164,7 @@ def _run_grid(sweep: Sweep, train: Train) -> int:
 
 def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
     """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time."""
+    resolve_sweep_code_changes(job.config for job in jobs)
     batch_size = sweep.config.hydra.sweeper.get("max_batch_size") or len(jobs)
     if batch_size < len(jobs):
         _open_caches(jobs)  # report the missing caches of later batches now

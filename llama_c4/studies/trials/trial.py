@@ -19,9 +19,10 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics.formatting import escape_control_characters
+from llama_c4.results.code_versions import list_code_warnings, list_version_warnings
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe
-from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, read_run, scan
+from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
 from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
 from llama_c4.stats.seed_variance import SeedVariance, estimate_pooled_variance
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
@@ -45,6 +46,7 @@ def trial(
     freedom: float = math.inf,
     runs: int = RUNS_PER_CHANGE,
     confirm: int = 0,
+    pool_code: bool = False,
 ) -> dict[str, Any]:
     """Test whether to keep a change, like `llama-c4 trial --json`.
 
@@ -58,6 +60,7 @@ def trial(
         runs: Maximum runs per change, not counting confirmation seeds; a multiple of 4.
         confirm: Number of new seeds that must confirm a gain. With 0, the error rate holds only for changes whose
             variance does not exceed the baseline's.
+        pool_code: Allow the runs within each folder to differ in the code of a `_target_`.
 
     Returns:
         A dict with these keys. Infinite degrees of freedom are given as None.
@@ -95,8 +98,8 @@ def trial(
             "(freedom) must be positive numbers, such as 0.0035 and 18."
         )
     options = _Options(noise, _finite_or_none(freedom), runs, confirm)
-    base, variant = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
-    _check_comparable(base, variant)
+    base, variant = (_Recipe.read(Path(folder), pool_code=pool_code) for folder in (baseline, change))
+    _check_comparable(base, variant, pool_code=pool_code)
     with open_history(base.folder.resolve().parent) as history:
         change_record = history.find(set(base.losses), set(variant.losses)) if variant.losses else None
         if change_record is None:
@@ -163,8 +166,8 @@ class _Recipe:
         return {seeds[run]: loss for run, loss in losses.items() if loss is not None}
 
     @classmethod
-    def read(cls, folder: Path) -> _Recipe:
-        runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
+    def read(cls, folder: Path, *, pool_code: bool) -> _Recipe:
+        runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder, pool_code=pool_code)
         if not runs:
             raise CheckpointError(f"{folder} contains no run folder. Train with run.output_dir={quote_path(folder)}")
         recipes = group_by_recipe(runs)
@@ -183,7 +186,7 @@ def _get_run_id(run: RunSummary) -> str:
     return str(run.status.get("run_id") or run.result.get("run_id") or run.name)
 
 
-def _check_comparable(base: _Recipe, variant: _Recipe) -> None:
+def _check_comparable(base: _Recipe, variant: _Recipe, *, pool_code: bool) -> None:
     if base.folder.resolve().parent != variant.folder.resolve().parent:
         raise CheckpointError(
             f"{variant.folder} must have the same parent folder as {base.folder}, where {HISTORY_FILE} records the "
@@ -193,7 +196,7 @@ def _check_comparable(base: _Recipe, variant: _Recipe) -> None:
         raise CheckpointError(
             f"{base.folder} and {variant.folder} contain the same run ({min(common)}). Pass two recipes."
         )
-    corpora = group_by_corpus([*base.runs, *variant.runs])
+    corpora = group_by_corpus(merge_runs([*base.runs, *variant.runs], pool_code=pool_code))
     if len(corpora) > 1:
         raise CheckpointError(
             f"{base.folder} and {variant.folder} have different validation splits ({' and '.join(corpora)}), so "
@@ -369,6 +372,14 @@ def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: 
         for key, value in asdict(options).items()
         if value != stored[key]
     ]
+    # The change may be an edit of the code, so only differences within each folder deserve a warning.
+    warnings += dict.fromkeys(
+        [
+            *list_code_warnings(base.runs),
+            *list_code_warnings(variant.runs),
+            *list_version_warnings([*base.runs, *variant.runs]),
+        ]
+    )
     base_settings, variant_settings = (recipe.runs[0].settings for recipe in (base, variant))
     version = base_settings.get("optim.decay_version", 1)
     both_normuon = base_settings.get("optim.name") == variant_settings.get("optim.name") == "normuon"

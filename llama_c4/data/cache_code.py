@@ -1,0 +1,48 @@
+"""Tie a token cache to the code of the custom data class that produced its text.
+
+The code is recorded next to the manifest, so it does not affect the cache's identity. A cache without a record, or
+whose class is not on this machine, is used unchecked.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import DataConfig
+from llama_c4.runtime.user_code.record import CODE_FOLDER, add_versions, find_changes, read_versions
+from llama_c4.runtime.user_code.snapshot import take_section_snapshots
+
+
+def check_cache_code(data: DataConfig, *, accept: bool) -> None:
+    """Check that the data class is the one that prepared the cache.
+
+    Args:
+        accept: Accept an edit (`run.code_change=accept`), and record it if the cache is writable.
+    Raises:
+        DataError: The class has changed.
+    """
+    path, snapshots = Path(data.cache_dir), take_section_snapshots("data", data)
+    if not snapshots or not (changes := find_changes(read_versions(path), snapshots)):
+        return
+    if not accept:
+        raise DataError(
+            f"data.cache_dir={path}: the code has changed since the cache was prepared: {'; '.join(changes)}.\n"
+            f"Restore it (see {path / CODE_FOLDER}), add run.code_change=accept if the edit does not affect the text, "
+            "or prepare another data.cache_dir."
+        )
+    if os.access(path / CODE_FOLDER, os.W_OK):
+        add_versions(path, snapshots)
+
+
+def record_cache_code(data: DataConfig) -> None:
+    """Record the data class in a cache that it has just written to."""
+    if snapshots := take_section_snapshots("data", data):
+        add_versions(Path(data.cache_dir), snapshots)
+
+
+def describe_data_code(data: DataConfig) -> dict[str, dict[str, str]]:
+    """Return the settings that keep an interrupted preparation from resuming with other code; empty without a class."""
+    digests = {key: snapshot.digest for key, snapshot in take_section_snapshots("data", data).items()}
+    return {"code": digests} if digests else {}

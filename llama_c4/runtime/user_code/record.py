@@ -1,0 +1,149 @@
+"""Store the versions of user code in a run folder or a token cache.
+
+    code/versions.json   target's key → its versions, oldest first: the fields of `Snapshot`, `digest` and `time`
+    code/DIGEST/         a copy of one version's source files
+
+All versions of a target that affects training give the same results, because the user has accepted each edit. The
+record may come from someone else, so it is validated when it is read, and nothing in it is run here.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.formatting import current_timestamp
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, read_json, write_json
+from llama_c4.runtime.user_code.snapshot import Snapshot
+
+logger = get_logger(__name__)
+
+CODE_FOLDER = "code"
+VERSIONS_FILE = Path(CODE_FOLDER, "versions.json")
+MAX_COPY_BYTES = 8 * 2**20
+"""Size limit of one version's copy. Files beyond it are only hashed."""
+_FILE_NAME = re.compile(r"\w+(/\w+)*\.\w+")
+
+Versions = Mapping[str, Sequence[Snapshot]]
+"""A target's dotted key → the versions of its code, oldest first."""
+
+
+def read_versions(folder: Path) -> dict[str, list[Snapshot]]:
+    """Read a folder's record; empty if it has none. Raises CheckpointError if the record is invalid."""
+    path = folder / VERSIONS_FILE
+    if not path.is_file():
+        return {}
+    try:
+        return {
+            key: [_parse_version(entry) for entry in entries] for key, entries in read_json(path).items() if entries
+        }
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise CheckpointError(f"{path} is not a valid code record ({error!r}). Restore the original.") from error
+
+
+def _parse_version(entry: Mapping[str, Any]) -> Snapshot:
+    files, libraries, provider = entry["files"], entry["libraries"], entry["provider"]
+    if invalid := [name for name in files if not _FILE_NAME.fullmatch(name)]:
+        raise ValueError(f"{invalid[0]} is not the path of a module")
+    texts = (entry["target"], provider or "", *files.values(), *libraries, *libraries.values())
+    if not all(isinstance(text, str) and text.isprintable() for text in texts):
+        raise ValueError("expected printable strings")
+    affects_training = bool(entry["affects_training"])
+    return Snapshot(
+        target=entry["target"], files=files, libraries=libraries, provider=provider, affects_training=affects_training
+    )
+
+
+def find_changes(versions: Versions, snapshots: Mapping[str, Snapshot]) -> list[str]:
+    """Describe each target that affects training and whose code is none of its recorded versions."""
+    return [
+        f"{key}._target_={snapshot.target}: {', '.join(versions[key][-1].list_changes(snapshot))}"
+        for key, snapshot in snapshots.items()
+        if snapshot.affects_training
+        and key in versions
+        and versions[key][-1].target == snapshot.target
+        and all(version.digest != snapshot.digest for version in versions[key])
+    ]
+
+
+def find_library_changes(versions: Versions, snapshots: Mapping[str, Snapshot]) -> list[str]:
+    """List the libraries whose version differs from the last recorded version, as `NAME OLD → NEW`."""
+    changes = {
+        f"{name} {old} → {new}"
+        for key in snapshots.keys() & versions.keys()
+        for name, new in snapshots[key].libraries.items()
+        if (old := versions[key][-1].libraries.get(name, new)) != new
+    }
+    return sorted(changes)
+
+
+def add_versions(folder: Path, snapshots: Mapping[str, Snapshot], *, replace: bool = False) -> None:
+    """Copy the snapshots that differ from the last recorded versions into a folder, and append them to its record.
+
+    Args:
+        replace: Discard the earlier record, because nothing remains that its code produced.
+    Raises:
+        TrainingError: The files cannot be written.
+    """
+    path = folder / VERSIONS_FILE
+    versions = {} if replace else read_versions(folder)
+    new = {key: snapshot for key, snapshot in snapshots.items() if [snapshot] != versions.get(key, [])[-1:]}
+    if replace and path.exists():
+        shutil.rmtree(path.parent)
+    if not new:
+        return
+    record = read_json(path) if versions else {}
+    for key, snapshot in new.items():
+        _write_copy(folder, snapshot)
+        fields = {f.name: getattr(snapshot, f.name) for f in dataclasses.fields(snapshot) if f.name != "sources"}
+        record.setdefault(key, []).append({"digest": snapshot.digest, "time": current_timestamp(), **fields})
+    write_json(path, record)  # last, so that every listed version has its copy
+
+
+def _write_copy(folder: Path, snapshot: Snapshot) -> None:
+    root, free_bytes, skipped = get_copy_folder(folder, snapshot), MAX_COPY_BYTES, []
+    try:
+        (folder / CODE_FOLDER).mkdir(exist_ok=True)
+        for name, source in snapshot.sources.items():
+            if len(source) > free_bytes:
+                skipped.append(name)
+                continue
+            free_bytes -= len(source)
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            with atomic_write(root / name) as file:
+                file.write(source)
+    except OSError as error:
+        raise TrainingError(describe_write_error(root, error, needed_bytes=0)) from error
+    if skipped:
+        logger.warning(f"{root}: the copy is limited to {MAX_COPY_BYTES >> 20} MiB and omits {', '.join(skipped[:5])}")
+
+
+def get_copy_folder(folder: Path, snapshot: Snapshot) -> Path:
+    """Return the folder with the copy of a version's source files."""
+    return folder / CODE_FOLDER / snapshot.digest
+
+
+def read_copy(folder: Path, snapshot: Snapshot) -> Snapshot:
+    """Return a recorded version with the sources that the folder has. Links that leave the copy are not followed."""
+    root = get_copy_folder(folder, snapshot)
+    boundary = (folder / VERSIONS_FILE).resolve().parent
+    names = [n for n in snapshot.files if (root / n).is_file() and (root / n).resolve().is_relative_to(boundary)]
+    return dataclasses.replace(snapshot, sources={name: (root / name).read_bytes() for name in names})
+
+
+def read_code_files(folder: Path) -> dict[str, bytes]:
+    """Read a folder's record and its copies, as path below the folder → content, to copy them elsewhere."""
+    versions = read_versions(folder)
+    files = {
+        (get_copy_folder(Path(), version) / name).as_posix(): source
+        for history in versions.values()
+        for version in history
+        for name, source in read_copy(folder, version).sources.items()
+    }
+    return files | {VERSIONS_FILE.as_posix(): (folder / VERSIONS_FILE).read_bytes()} if versions else {}

@@ -1,0 +1,127 @@
+"""Read the source that this process runs, which differs from the file if that was edited after its import."""
+
+from __future__ import annotations
+
+import inspect
+import marshal
+import os
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.log import get_logger
+from llama_c4.runtime.user_code.syntax import hash_source
+
+logger = get_logger(__name__)
+
+_imported: dict[Path, tuple[object, bytes]] = {}
+"""File → the spec of the module that was imported from it, and its source. Reloading a module replaces its spec."""
+
+
+def read_running_source(name: str, file: Path) -> bytes:
+    """Return the source that a module was imported from, or the file's content if it is not imported yet.
+
+    Raises:
+        ConfigError: The file was edited or removed before the imported source could be read.
+    """
+    module = sys.modules.get(name)
+    spec = getattr(module, "__spec__", None)
+    known_spec, known_source = _imported.get(file, (None, b""))
+    is_known = spec is not None and spec is known_spec
+    try:
+        source = file.read_bytes()
+    except OSError as error:
+        if is_known:
+            return known_source
+        raise ConfigError(f"{file} cannot be read ({error.strerror}), so it cannot be recorded. Restore it.") from error
+    if module is None or (is_known and hash_source(source) == hash_source(known_source)):
+        return source
+    if is_known and has_same_functions(vars(module).values(), file, known_source):  # IPython can patch them in place
+        _warn_about_edit(file, name, hash_source(source))
+        return known_source
+    is_plain = type(getattr(spec, "loader", None)) is SourceFileLoader  # an import hook may rewrite the code
+    is_current = has_same_functions(vars(module).values(), file, source) if is_plain else True
+    if not is_current or (is_plain and not is_known and _has_other_bytecode(module, file, source)):
+        raise ConfigError(
+            f"{file} was edited after this process imported it, so the code that would run cannot be recorded. Call "
+            f"importlib.reload({name}), or restart Python."
+        )
+    _imported[file] = spec, source
+    return source
+
+
+@cache  # warn once per edit instead of once per job
+def _warn_about_edit(file: Path, name: str, source_hash: str) -> None:
+    logger.warning(
+        f"{file} was edited after this process imported it. The imported version runs and is recorded; to use the "
+        f"edit, call importlib.reload({name}) or restart Python."
+    )
+
+
+def has_same_functions(values: Iterable[Any], file: Path, source: bytes) -> bool:
+    """Check that `source` compiles to the functions and methods among `values` that were defined in `file`.
+
+    Functions that `source` lacks are ignored, because reloading a module does not remove them.
+    """
+    compiled = _compile(source)
+    if compiled is None:
+        return False
+    expected: dict[str, set[str]] = {}
+    for code in _walk_code(compiled):
+        expected.setdefault(code.co_qualname, set()).add(describe_bytecode(code))
+    return all(
+        describe_bytecode(code) in expected[code.co_qualname]
+        for code in list_function_code(values)
+        if code.co_qualname in expected and Path(code.co_filename).absolute() == file
+    )
+
+
+def _has_other_bytecode(module: ModuleType, file: Path, source: bytes) -> bool:
+    """Check whether the file's last import cached other code. This also detects edits of constants and defaults."""
+    with suppress(OSError, ValueError, EOFError, TypeError):
+        cached = Path(getattr(module.__spec__, "cached", None) or "")
+        if not sys.dont_write_bytecode and os.access(cached.parent, os.W_OK):  # otherwise imports do not update it
+            imported = marshal.loads(cached.read_bytes()[16:])  # after the header; see PEP 552
+            return describe_bytecode(imported) != describe_bytecode(_compile(source))
+    return False
+
+
+def _compile(source: bytes) -> CodeType | None:
+    with warnings.catch_warnings(), suppress(SyntaxError, ValueError):
+        warnings.simplefilter("ignore")
+        return compile(source, "<source>", "exec", dont_inherit=True)
+    return None
+
+
+def _walk_code(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _walk_code(constant)
+
+
+def describe_bytecode(value: Any) -> str:
+    """Describe a code object or one of its constants, without file names and line numbers."""
+    if isinstance(value, CodeType):
+        return f"{value.co_code.hex()} {value.co_names} {describe_bytecode(value.co_consts)}"
+    if isinstance(value, tuple | frozenset):
+        items = [describe_bytecode(item) for item in value]
+        return f"({','.join(items if isinstance(value, tuple) else sorted(items))})"
+    return f"{value:#x}" if type(value) is int else ascii(value)
+
+
+def list_function_code(values: Iterable[Any]) -> Iterator[CodeType]:
+    """Yield the code of the functions among `values`, and of the methods of the classes among them."""
+    for value in list(values):
+        for member in list(vars(value).values()) if issubclass(type(value), type) else (value,):
+            if type(member) in (FunctionType, staticmethod, classmethod):
+                function = inspect.unwrap(member)
+                if isinstance(function, FunctionType):
+                    yield function.__code__

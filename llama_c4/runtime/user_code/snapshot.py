@@ -1,0 +1,143 @@
+"""Collect the code of a run's targets: the user's source files, and the versions of the libraries that they use.
+
+A *target* is a class or function that a `_target_` names. Nothing is imported here.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+
+from llama_c4.config.instantiate import list_nested_targets
+from llama_c4.config.schema import RunConfig
+from llama_c4.log import get_logger
+from llama_c4.runtime.user_code.main_module import MAIN, extract_definition
+from llama_c4.runtime.user_code.modules import find_modules
+from llama_c4.runtime.user_code.running_source import read_running_source
+from llama_c4.runtime.user_code.syntax import hash_source, list_imports
+
+logger = get_logger(__name__)
+
+MAX_FILES = 1000
+"""Number of files per target that are hashed, nearest imports first."""
+DIGEST_LENGTH = 12
+
+
+@dataclass(frozen=True, kw_only=True)
+class Snapshot:
+    """The code of one target. The field names are JSON keys.
+
+    Attributes:
+        target: The import path.
+        files: Path below the import root → `hash_source`, for the user's module that defines the target and all of the
+            user's modules that it imports, directly or not.
+        libraries: Distribution → version, for the installed libraries that define the target or that `files` import.
+        provider: The distribution that defines the target; None for the user's code, torch and llama_c4.
+        affects_training: False for a callback that only observes.
+        sources: The content of `files`. It is not written to JSON.
+    """
+
+    target: str
+    files: Mapping[str, str]
+    libraries: Mapping[str, str]
+    provider: str | None = None
+    affects_training: bool = True
+    sources: Mapping[str, bytes] = field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def digest(self) -> str:
+        """A hash of `files` and the provider's version, or "" if there are neither. If it differs, the code changed."""
+        if not self.files and self.provider is None:
+            return ""
+        text = json.dumps([self.files, self.provider, self.libraries.get(self.provider or "")], sort_keys=True)
+        return hashlib.sha256(text.encode()).hexdigest()[:DIGEST_LENGTH]
+
+    def list_changes(self, new: Snapshot) -> list[str]:
+        """List the files that a newer snapshot changes, adds or removes, and a change of the provider's version."""
+        changes = [name for name in sorted({*self.files, *new.files}) if self.files.get(name) != new.files.get(name)]
+        for name in sorted({self.provider or "", new.provider or ""} - {""}):
+            if (versions := (self.libraries.get(name), new.libraries.get(name)))[0] != versions[1]:
+                changes.append(f"{name} {versions[0] or 'absent'} → {versions[1] or 'absent'}")
+        return changes
+
+
+def list_targets(config: RunConfig) -> Iterator[tuple[str, str, bool]]:
+    """Yield the dotted key and import path of each target of a run, and whether it affects training."""
+    sections: dict[str, Any] = {name: getattr(config, name) for name in ("model", "optim", "lr_schedule", "data")}
+    named = {"optim.groups": config.optim.groups, "aux_losses": config.aux_losses, "callbacks": config.callbacks}
+    sections |= {f"{key}.{name}": entry for key, entries in named.items() for name, entry in entries.items()}
+    for key, section in sections.items():
+        yield from ((*pair, getattr(section, "affects_training", True)) for pair in list_section_targets(key, section))
+
+
+def list_section_targets(key: str, section: object) -> Iterator[tuple[str, str]]:
+    """Yield the dotted key and import path of a section's target, if any, and of the targets in its arguments."""
+    if path := getattr(section, "class_path", None):
+        yield key, path
+    for name, value in getattr(section, "init_args", {}).items():
+        yield from list_nested_targets(f"{key}.{name}", value)
+
+
+def take_snapshots(config: RunConfig) -> dict[str, Snapshot]:
+    """Map the key of each target that can be found to its code. Raises the errors of `take_snapshot`."""
+    snapshots = {key: take_snapshot(path, affects_training=affects) for key, path, affects in list_targets(config)}
+    return {key: snapshot for key, snapshot in snapshots.items() if snapshot is not None}
+
+
+def take_section_snapshots(key: str, section: object) -> dict[str, Snapshot]:
+    """Take the snapshots of one section, like `take_snapshots`."""
+    snapshots = {name: take_snapshot(path) for name, path in list_section_targets(key, section)}
+    return {name: snapshot for name, snapshot in snapshots.items() if snapshot is not None}
+
+
+def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | None:
+    """Collect the code that this process would run for a target. Return None if its module cannot be found.
+
+    Raises:
+        ConfigError: A file was edited after its import, and the imported source is unknown.
+    """
+    sources, libraries, provider = dict[str, bytes](), dict[str, str](), None
+    pending, seen = deque([target]), set[str]()
+    if target.startswith(f"{MAIN}."):
+        if (definition := extract_definition(target.split(".")[1])) is None:
+            return None
+        sources[f"{MAIN}.py"] = definition
+        pending = deque(list_imports(definition, sys.modules[MAIN].__package__ or ""))
+    elif not any(module.file or module.is_standard for module in find_modules(target)):
+        return None
+    while pending and len(sources) < MAX_FILES:
+        path = pending.popleft()
+        for module in () if path in seen or path.partition(".")[0] == MAIN else find_modules(path):
+            if module.file is None:
+                continue
+            if not module.is_user_code:
+                if (library := module.library) and library[0].replace("_", "-") != "llama-c4":
+                    libraries[library[0]] = library[1]
+                    # Upgrading torch must not block the runs that use its optimizers, any more than it blocks others.
+                    provider = library[0] if path == target and module.name != "torch" else provider
+                break
+            if module.relative_path not in sources:
+                source = sources[module.relative_path] = read_running_source(module.name, module.file)
+                pending += list_imports(source, module.package)
+        seen.add(path)
+    if pending:
+        _warn_about_size(target)
+    return Snapshot(
+        target=target,
+        files={name: hash_source(sources[name]) for name in sorted(sources)},
+        libraries=dict(sorted(libraries.items())),
+        provider=provider,
+        affects_training=affects_training,
+        sources=sources,
+    )
+
+
+@cache
+def _warn_about_size(target: str) -> None:
+    logger.warning(f"{target} imports more than {MAX_FILES} of your files. Edits to the others are not detected.")

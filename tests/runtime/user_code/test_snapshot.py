@@ -1,0 +1,176 @@
+"""A snapshot holds the user's code that a target runs, and the versions of the libraries that it uses."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import sys
+from importlib import metadata
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.runtime.user_code import record
+from llama_c4.runtime.user_code.record import add_versions, read_code_files, read_versions
+from llama_c4.runtime.user_code.snapshot import Snapshot, list_targets, take_snapshot
+from tests.user_project import Project
+
+
+def snapshot(target: str) -> Snapshot:
+    result = take_snapshot(target)
+    assert result is not None
+    return result
+
+
+def test_targets_of_all_sections_are_listed() -> None:
+    overrides = ["model._target_=a.Model", "+model.block._target_=a.Block", "optim._target_=b.Optimizer"]
+    overrides += ["+optim.groups.head._target_=b.Second", "+aux_losses.z._target_=c.Loss"]
+    overrides += ["+callbacks.watch._target_=d.Watch", "lr_schedule._target_=e.schedule", "data._target_=f.Texts"]
+    assert set(list_targets(compose_config(overrides, runs_user_code=False))) == {
+        ("model", "a.Model", True),
+        ("model.block", "a.Block", True),
+        ("optim", "b.Optimizer", True),
+        ("optim.groups.head", "b.Second", True),
+        ("aux_losses.z", "c.Loss", True),
+        ("callbacks.watch", "d.Watch", False),
+        ("lr_schedule", "e.schedule", True),
+        ("data", "f.Texts", True),
+    }
+
+
+def test_imports_are_followed_without_running_them(project: Project) -> None:
+    project.write("lab/__init__.py", "raise SystemExit")
+    project.write("lab/net.py", "import json, yaml, llama_c4\nfrom .parts import block\ndef f():\n    import lazy")
+    project.write("lab/parts/block.py", "from ..net import f\nimport absent")  # a namespace package, and a cycle
+    project.write("lazy.py", "")
+    project.write("lab/unused.py", "")
+    taken = snapshot("lab.net.Model")
+    assert list(taken.files) == ["lab/__init__.py", "lab/net.py", "lab/parts/block.py", "lazy.py"]
+    assert taken.libraries == {"PyYAML": metadata.version("PyYAML")} and taken.provider is None
+    project.write("lab/unused.py", "x = 1")
+    assert snapshot("lab.net.Model").digest == taken.digest
+    project.write("lazy.py", "x = 1")
+    assert taken.list_changes(snapshot("lab.net.Model")) == ["lazy.py"]
+    assert take_snapshot("absent.Model") is None
+
+
+def test_torch_classes_have_a_version_but_no_digest() -> None:
+    taken = snapshot("torch.optim.Adagrad")
+    assert (taken.digest, taken.files, taken.libraries) == ("", {}, {"torch": metadata.version("torch")})
+
+
+@pytest.mark.parametrize("origin", [None, {"dir_info": {}}])
+def test_installed_code_is_identified_by_its_version_unless_it_came_from_a_local_folder(
+    project: Project, origin: dict[str, Any] | None
+) -> None:
+    project.write("fancy/__init__.py", "class Optimizer: ...")
+    project.write("fancy_dist-1.2.dist-info/METADATA", "Name: fancy-dist\nVersion: 1.2\n")
+    project.write("fancy_dist-1.2.dist-info/RECORD", "fancy/__init__.py,,\n")
+    if origin:
+        project.write("fancy_dist-1.2.dist-info/direct_url.json", json.dumps(origin))
+    taken = snapshot("fancy.Optimizer")
+    expected = (["fancy/__init__.py"], None, {}) if origin else ([], "fancy-dist", {"fancy-dist": "1.2"})
+    assert (list(taken.files), taken.provider, taken.libraries) == expected and taken.digest
+
+
+def test_an_imported_module_is_described_as_imported_until_it_is_reloaded(project: Project) -> None:
+    project.write("live.py", "SCALE = 1")
+    module = importlib.import_module("live")
+    imported = snapshot("live.Model")
+    project.write("live.py", "SCALE = 2")
+    assert snapshot("live.Model").sources == imported.sources
+    importlib.reload(module)
+    assert snapshot("live.Model").sources == {"live.py": b"SCALE = 2"}
+
+
+@pytest.mark.parametrize("source", ["SCALE = 1", "class Model:\n    def f(self):\n        return 1"])
+def test_an_edit_between_import_and_first_snapshot_is_an_error(
+    project: Project, source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "dont_write_bytecode", "class" in source)  # functions are compared without the cache
+    file = project.write("live.py", source)
+    module = importlib.import_module("live")
+    file.write_text(source.replace("1", "22"))
+    with pytest.raises(ConfigError, match=r"live\.py.*importlib\.reload\(live\)"):
+        snapshot("live.Model")
+    importlib.reload(module)
+    assert b"22" in snapshot("live.Model").sources["live.py"]
+
+
+SCRIPT = """
+import json, helper
+import plots
+WIDTH = int("8")
+OPTIONS = {"a": 1}
+OPTIONS["b"] = 2
+def scale(x):
+    return helper.FACTOR * x * WIDTH * OPTIONS["b"]
+class Model:
+    def forward(self, seed):
+        return scale(seed)
+def main():
+    return 1
+if __name__ == "__main__":
+    for seed in (1, 2):
+        main()
+"""
+
+
+@pytest.mark.parametrize("is_notebook", [False, True])
+def test_a_class_in_a_script_or_notebook_includes_only_what_it_uses(
+    project: Project, monkeypatch: pytest.MonkeyPatch, is_notebook: bool
+) -> None:
+    project.write("helper.py", "FACTOR = 3")
+    project.write("plots.py", "")
+
+    def run(source: str) -> Snapshot:
+        main, file = ModuleType("__main__"), project.write(f"script{len(os.listdir())}.py", source)  # noqa: PTH208
+        vars(main).update({"_ih": ["class Model: ...", source]} if is_notebook else {"__file__": str(file)})
+        exec(compile(source, file, "exec"), vars(main))
+        monkeypatch.setitem(sys.modules, "__main__", main)
+        return snapshot("__main__.Model")
+
+    original = run(SCRIPT)
+    assert list(original.files) == ["__main__.py", "helper.py"]
+    extracted: dict[str, Any] = {}
+    exec(original.sources["__main__.py"], extracted)
+    assert extracted["Model"]().forward(1) == 48
+    for old, new in (("return 1", "return 2"), ("(1, 2)", "(3,)"), ("json, ", "os, "), ('int("8")', "2 * 4")):
+        assert run(SCRIPT.replace(old, new)).digest == original.digest
+    for old, new in (('"8"', '"9"'), ("* x", "+ x"), ("] = 2", "] = 3"), ("scale(seed)", "scale(-seed)")):
+        assert run(SCRIPT.replace(old, new)).digest != original.digest
+
+
+def test_the_copy_is_bounded_but_every_file_is_hashed(
+    project: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(record, "MAX_COPY_BYTES", 50)
+    project.write("small.py", "import large")
+    project.write("large.py", f"TABLE = {[*range(50)]}")
+    taken = snapshot("small.Model")
+    add_versions(tmp_path, {"model": taken})
+    assert read_versions(tmp_path) == {"model": [taken]} and len(taken.files) == 2
+    assert set(read_code_files(tmp_path)) == {"code/versions.json", f"code/{taken.digest}/small.py"}
+
+
+@pytest.mark.parametrize("name", ["../../secret.py", "/tmp/secret.py", "a/../b.py"])
+def test_a_record_cannot_name_files_outside_its_copy(project: Project, tmp_path: Path, name: str) -> None:
+    project.write("small.py", "")
+    add_versions(tmp_path, {"model": snapshot("small.Model")})
+    path = tmp_path / "code" / "versions.json"
+    path.write_text(path.read_text().replace("small.py", name))
+    with pytest.raises(CheckpointError, match=r"versions\.json"):
+        read_code_files(tmp_path)
+
+
+def test_a_link_in_the_copy_is_not_followed(project: Project, tmp_path: Path) -> None:
+    project.write("small.py", "")
+    add_versions(tmp_path, {"model": (taken := snapshot("small.Model"))})
+    (copy := tmp_path / "code" / taken.digest / "small.py").unlink()
+    copy.symlink_to(project.write("private.txt", "private"))
+    assert set(read_code_files(tmp_path)) == {"code/versions.json"}
