@@ -14,11 +14,25 @@ if TYPE_CHECKING:
     from llama_c4.run.inference import load
     from llama_c4.studies.recipes import recipes
     from llama_c4.studies.trials.trial import trial
+    from llama_c4.trainer.callback import Callback, TrainingContext
 
 __version__ = "0.4.0"
-__all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
+__all__ = [
+    "Callback",
+    "TrainingContext",
+    "TrainingError",
+    "UserError",
+    "compose",
+    "load",
+    "prepare",
+    "recipes",
+    "train",
+    "trial",
+]
 
 _MODULE_BY_EXPORT = {
+    "Callback": "llama_c4.trainer.callback",
+    "TrainingContext": "llama_c4.trainer.callback",
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
     "compose": "llama_c4.api.config",

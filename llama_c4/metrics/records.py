@@ -48,6 +48,20 @@ VALIDATION_KINDS = ("validation", "final_validation", "training_sample")
 """Record kinds that have the validation fields."""
 FIELDS_BY_KIND = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATION_KINDS, VALIDATION_FIELDS)}
 """Kind → required fields. Additional fields and kinds are allowed."""
+BUILT_IN_KINDS = (
+    *FIELDS_BY_KIND,
+    *(
+        "aux_losses",
+        "consensus",
+        "curvature",
+        "diverged",
+        "dynamics",
+        "dynamics_time",
+        "evaluation",
+        "forward_agreement",
+    ),
+)
+"""The kinds that this package writes or reads. A callback's records have its name as their kind."""
 
 
 def perplexity(loss: float) -> float:

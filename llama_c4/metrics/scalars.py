@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.metrics.records import Record, from_line
+from llama_c4.metrics.records import BUILT_IN_KINDS, Record, from_line
 
 LAYER_GRADIENT_NORMS = "norm/grad/"
 """Prefix of the only per-layer statistic that W&B and TensorBoard receive. The others would add hundreds of charts."""
@@ -18,7 +18,7 @@ def select_scalars(record: Record) -> dict[str, float]:
         for key, value in record.items()
         if key != "update"
         and isinstance(value, (int, float))
-        and (key.count("/") < 2 or key.startswith(LAYER_GRADIENT_NORMS))
+        and (key.count("/") < 2 or key.startswith(LAYER_GRADIENT_NORMS) or record["kind"] not in BUILT_IN_KINDS)
     }
 
 

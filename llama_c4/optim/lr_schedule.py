@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 
+from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import (
     BuiltInScheduleConfig,
     ConstantConfig,
@@ -38,7 +39,7 @@ def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: Trai
 
     This runs the user's code if the schedule is custom.
     """
-    peak_lr, batch_tokens = _peak_lr(optim), plan.batch_blocks * plan.context_length
+    peak_lr, batch_tokens = get_reference_lr(optim), plan.batch_blocks * plan.context_length
     if isinstance(schedule, CustomScheduleConfig):
         from llama_c4.optim.custom_schedule import tabulate_schedule
 
@@ -53,13 +54,9 @@ def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: Trai
 
 def build_worker_lrs(optim: OptimConfig, num_workers: int) -> WorkerLrs:
     """Build the function that rescales the run's learning rate to each worker's peak."""
-    peak = _peak_lr(optim)
+    peak = get_reference_lr(optim)
     ratios = [worker_peak / peak if peak else 0.0 for worker_peak in broadcast_to_workers(optim.lr, num_workers)]
     return lambda lr, update: [ratio * lr for ratio in ratios]
-
-
-def _peak_lr(optim: OptimConfig) -> float:
-    return max(broadcast_to_workers(optim.lr, 1))
 
 
 def build_schedule(config: BuiltInScheduleConfig, *, batch_tokens: int, total_targets: int) -> Multiplier:

@@ -31,6 +31,7 @@ from llama_c4.run.build import (
     count_micro_step_blocks,
     select_validated_models,
 )
+from llama_c4.run.extensions import CALLBACKS_COMPONENT, build_callback_runner
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
 from llama_c4.run.probes import SharedContext, Trainable, build_probes
@@ -93,7 +94,8 @@ class Run:
         logger: Writes the metric records and messages.
         checkpoint_loader: Loads the checkpoint to resume from.
         store: Saves new checkpoints.
-        probes: The callbacks that evaluate and measure the model between updates.
+        probes: The measurements, such as validation, that run between updates.
+        callbacks: Runs the user's callbacks and auxiliary losses, if there are any.
     """
 
     def __init__(
@@ -149,13 +151,19 @@ class Run:
         if isinstance(engine, GraphedEngine | GraphedFullBatchEngine):
             engine.graph_runner.log = self.logger.message
         self._header = build_checkpoint_header(config, shared, self.environment)
+        components = build_components(engine, self.progress, stream, self.logger, recorder)
+        self.callbacks = build_callback_runner(
+            config, shared, engine, self.progress, folder.path, self.logger.log_record
+        )
+        if self.callbacks is not None:
+            components.add_observer(CALLBACKS_COMPONENT, self.callbacks)
         self.checkpoint_loader, self.store = build_checkpointing(
             config,
             shared,
             engine,
             folder,
             header=self._header,
-            components=build_components(engine, self.progress, stream, self.logger, recorder),
+            components=components,
             log=self.logger.message,
             saving=partial(phase or self.logger.phase, "saving"),
         )
@@ -169,6 +177,8 @@ class Run:
                 try:
                     with self.logger.phase("startup"):
                         self._restore()
+                        if self.callbacks is not None:
+                            self.callbacks.start_training()
                         if isinstance(self.engine, FullBatchEngine):
                             self._verify_reproducibility(self.engine)
                     is_done = train(
@@ -182,6 +192,7 @@ class Run:
                         logger=self.logger,
                         probes=self.probes,
                         stop=self.stop,
+                        hooks=self.callbacks,
                     )
                 except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
                     is_done = False
@@ -277,6 +288,8 @@ class Run:
             except Stopped:
                 return self.handle_stop()
             self.logger.log_record(record)
+        if self.callbacks is not None:
+            self.callbacks.end_training(record)
         if batch_loss_sums is not None:
             write_validation_sums(self.folder.path, self.progress.update, batch_loss_sums)
         self._log_dynamics_time()

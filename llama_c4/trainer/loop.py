@@ -1,13 +1,13 @@
 """The training loop, shared by all engines.
 
-The loop knows nothing about models, optimizers or devices. It feeds micro-batches to an `Engine`, runs callbacks such
-as validation (`Probe` objects) between updates, and triggers logging and checkpointing.
+The loop knows nothing about models, optimizers or devices. It feeds micro-batches to an `Engine`, runs measurements
+such as validation (`Probe` objects) between updates, and triggers callbacks, logging and checkpointing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Protocol
 
 from llama_c4.data.batch import Batch
@@ -42,12 +42,20 @@ class Checkpoints(Protocol):
 
 
 class Logger(Protocol):
-    """Receives training metrics and the records that callbacks return."""
+    """Receives training metrics and the records that probes return."""
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None: ...
     def log_record(self, record: Record) -> None: ...
     def phase(self, name: str) -> AbstractContextManager[object]:
         """Time a phase such as evaluation, and exclude it from the training time."""
+
+
+class Hooks(Protocol):
+    """Runs the user's callbacks."""
+
+    def micro_batch(self, batch: Batch, update: Update) -> AbstractContextManager[object]: ...
+    def end_update(self, update: Update, outcome: StepOutcome, lr: float) -> None: ...
+    def end_probes(self, update: Update, records: Sequence[Record]) -> None: ...
 
 
 def train(
@@ -62,20 +70,22 @@ def train(
     logger: Logger,
     probes: Sequence[Probe],
     stop: Stop,
+    hooks: Hooks | None = None,
 ) -> bool:
     """Train from `progress` until the plan is complete or a stop is requested.
 
     The data position is `progress.sequences`, even mid-update, so a run can resume with a different micro-batch size.
 
-    The loop checks for a stop request after every micro-step and every update; callbacks check for it while they run.
-    The recovery checkpoint is therefore taken between two micro-steps, between an update and its callbacks, or between
+    The loop checks for a stop request after every micro-step and every update; probes check for it while they run.
+    The recovery checkpoint is therefore taken between two micro-steps, between an update and its probes, or between
     two updates. A resumed run continues from exactly that point.
 
     Args:
         progress: Position to start from. Updated in place.
         micro_batch_size: Sequences per micro-step. The last micro-step of an update may have fewer.
         get_lr: Returns the learning rate of an update.
-        probes: Callbacks to run after updates.
+        probes: Measurements to take after updates.
+        hooks: The user's callbacks, if any.
         stop: Reports a stop request, e.g. from a signal or a time limit.
 
     Returns:
@@ -89,22 +99,26 @@ def train(
     def run_probes_and_save(update: Update) -> None:
         if due_probes := [probe for probe in probes if probe.should_measure(update)]:
             with logger.phase("evaluation"):
-                records = [probe.measure(engine, progress) for probe in due_probes]
-            # Log only after all callbacks have finished, because an interrupted run repeats all of them on resume.
-            for record in filter(None, records):
+                records = [record for probe in due_probes if (record := probe.measure(engine, progress))]
+            # Log only after all probes have finished, because an interrupted run repeats all of them on resume.
+            for record in records:
                 logger.log_record(record)
-        progress.observed = update.number  # the last update whose callbacks have finished
+            if hooks:
+                hooks.end_probes(update, records)
+        progress.observed = update.number  # the last update whose probes have finished
         checkpoints.save_if_due(progress, update)
 
     try:
         with treat_compiler_error_as_stop(lambda: stop.requested):
-            if progress.observed < progress.update:  # the run was stopped before this update's callbacks finished
+            if progress.observed < progress.update:  # the run was stopped before this update's probes finished
                 run_probes_and_save(plan.update(progress.update - 1))
             for update in plan.remaining(progress):
                 # Gradient accumulation.
                 while progress.sequences < update.end_block:
                     num_sequences = min(micro_batch_size, update.end_block - progress.sequences)
-                    engine.accumulate(stream.batch(progress.sequences, num_sequences), update)
+                    batch = stream.batch(progress.sequences, num_sequences)
+                    with hooks.micro_batch(batch, update) if hooks else nullcontext():
+                        engine.accumulate(batch, update)
                     progress.advance(num_sequences)
                     if stop.requested:
                         raise Stopped
@@ -115,6 +129,8 @@ def train(
                 outcome = engine.apply(lr, update)
                 progress.finish(update)
                 logger.log_update(progress, update, outcome, lr)
+                if hooks:
+                    hooks.end_update(update, outcome, lr)
                 run_probes_and_save(update)
                 if stop.requested:
                     raise Stopped

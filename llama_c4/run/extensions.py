@@ -1,0 +1,125 @@
+"""Build a run's callbacks and auxiliary losses from its config, and check them before the run starts."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from difflib import get_close_matches
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.config.instantiate import bind_target, translate_user_errors
+from llama_c4.config.schema import CallbackConfig, CustomScheduleConfig, RunConfig
+from llama_c4.config.workers import broadcast_to_workers
+from llama_c4.metrics.records import BUILT_IN_KINDS, Record
+from llama_c4.model.custom import unwrap_model
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.build import resolve_micro_batch_size
+from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.probes import SharedContext
+from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
+from llama_c4.trainer.callback import EVENTS, TrainingContext
+from llama_c4.trainer.callback_runner import CallbackRunner, NamedCallback
+from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.training_plan import Progress
+
+CALLBACKS_COMPONENT = "callbacks"
+"""The name of the callbacks' state in a checkpoint."""
+
+
+def check_extensions(config: RunConfig) -> None:
+    """Construct the custom schedule, auxiliary losses and callbacks once, and discard them.
+
+    Raises:
+        ConfigError: One of them cannot be used.
+    """
+    with fork_global_generators(0, "extension check", device=torch.device("cpu")):
+        if isinstance(config.lr_schedule, CustomScheduleConfig):
+            build_lr_function(config.optim, config.lr_schedule, build_run_plan(config))
+        for name, entry in config.aux_losses.items():
+            loss = build_aux_loss(name, entry)
+            if "logits" in loss.inputs and config.runtime.loss == "chunked":
+                raise ConfigError(
+                    f"{loss.subject}: needs all logits, which runtime.loss=chunked avoids. Set runtime.loss=auto."
+                )
+        for name, callback_config in config.callbacks.items():
+            named = _build_callback(name, callback_config)
+            subject = f"callbacks.{name}._target_={callback_config.class_path}"
+            parameters = [torch.zeros(())]
+            try:
+                with translate_user_errors(subject, "saving and loading its initial state"):
+                    named.restore_state(named.encode_state(parameters), parameters)
+            except TrainingError as error:
+                raise ConfigError(str(error)) from error
+
+
+def build_callback_runner(
+    config: RunConfig,
+    shared: SharedContext,
+    engine: object,
+    progress: Progress,
+    folder: Path,
+    log_record: Callable[[Record], None],
+) -> CallbackRunner | None:
+    """Build the callbacks, and add the auxiliary losses to the engine's loss. Return None if there are neither.
+
+    Callbacks that only observe run only on rank 0.
+    """
+    if not (config.callbacks or config.aux_losses):
+        return None
+    assert isinstance(engine, SingleModelEngine)  # guaranteed by config validation
+    runtime, seed = shared.runtime, broadcast_to_workers(config.runtime.seed, 1)[0]
+    model, callbacks = unwrap_model(engine.model), []
+    if config.aux_losses:
+        with fork_global_generators(seed, "auxiliary losses", device=runtime.device):
+            losses = {name: build_aux_loss(name, entry) for name, entry in sorted(config.aux_losses.items())}
+        for loss in losses.values():
+            if isinstance(loss.function, nn.Module):
+                loss.function.to(runtime.device)
+        objective = AuxLosses(
+            losses,
+            engine.model,
+            cross_entropy=engine.loss_function,
+            micro_batch_shape=(resolve_micro_batch_size(config, runtime.ranks), config.model.context_length),
+            compile_mode=runtime.compile_mode,
+        )
+        engine.loss_function = objective
+        callbacks.append(NamedCallback("aux_losses", "aux_losses", objective, affects_training=True))
+    # The recipe identity ignores the order of keys, so the order of the calls must not depend on it.
+    for name, entry in sorted(config.callbacks.items()):
+        if entry.affects_training or runtime.ranks.is_rank_zero:
+            with fork_global_generators(seed, f"callback {name}", device=runtime.device):
+                callbacks.append(_build_callback(name, entry))
+    context = TrainingContext(config, folder, model, engine.optimizer, shared.plan.num_updates, runtime.ranks.rank)
+    return CallbackRunner(callbacks, context, engine, progress, seed=seed, log_record=log_record)
+
+
+def _build_callback(name: str, config: CallbackConfig) -> NamedCallback:
+    """Instantiate a callback, and reject methods that would never be called."""
+    if name in BUILT_IN_KINDS:
+        raise ConfigError(f"callbacks.{name}: built-in metrics already have this name. Rename the callback.")
+    target = bind_target(f"callbacks.{name}", config)
+    with translate_user_errors(target.subject, "the constructor"):
+        named = NamedCallback(name, config.class_path, target(), config.affects_training)
+    methods = [key for key in dir(named.callback) if key.startswith("on_") and callable(getattr(named.callback, key))]
+    if {"on_job_start", "on_job_end", "on_run_start", "on_multirun_end"} & {*methods}:
+        raise ConfigError(f"{target.subject}: this is a Hydra callback. Move it to hydra.callbacks.{name}.")
+    if unknown := [method for method in methods if method not in EVENTS]:
+        similar = get_close_matches(unknown[0], EVENTS, n=1, cutoff=0.85)
+        hint = f"did you mean {similar[0]}?" if similar else f"training calls {', '.join(EVENTS)}."
+        raise ConfigError(f"{target.subject}: {unknown[0]} would never be called; {hint}")
+    if not any(map(named.find_method, EVENTS)):
+        raise ConfigError(f"{target.subject}: has no method that training calls. Define one of {', '.join(EVENTS)}.")
+    for event in EVENTS:
+        try:
+            if (method := named.find_method(event)) is not None:
+                inspect.signature(method).bind(None)
+        except TypeError:
+            raise ConfigError(f"{target.subject}: expected the signature {event}(self, run).") from None
+    if (named.find_method("state_dict") is None) != (named.find_method("load_state_dict") is None):
+        raise ConfigError(f"{target.subject}: has only one of state_dict and load_state_dict. Define both.")
+    return named

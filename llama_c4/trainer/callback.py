@@ -1,0 +1,109 @@
+"""The interface of user callbacks: the methods that training calls, and the object that they receive."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, SupportsFloat
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.config.schema import RunConfig
+
+
+@dataclass(eq=False)
+class TrainingContext:
+    """The state of training, as a callback sees it.
+
+    Attributes:
+        config: The run's config.
+        folder: The run folder.
+        model: The model with its training weights.
+        optimizer: The optimizer.
+        total_steps: The number of optimizer steps of the whole run.
+        rank: The data-parallel rank. Only callbacks with `affects_training` run on ranks other than 0.
+        step: The one-based number of the current or just finished update. In `on_train_start`, the number of finished
+            updates, which is 0 unless the run resumes.
+        tokens: The current micro-batch's input ids, [B, T]; None outside a micro-batch.
+        targets: Its next-token labels, [B, T], with -100 for padding; None outside a micro-batch.
+        metrics: In `on_update_end`, the update's `loss`, `grad_norm` and `lr`. In `on_validation_end` and
+            `on_train_end`, the validation record. Otherwise empty.
+    """
+
+    config: RunConfig
+    folder: Path
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    total_steps: int
+    rank: int = 0
+    step: int = 0
+    tokens: Tensor | None = None
+    targets: Tensor | None = None
+    metrics: Mapping[str, Any] = field(default_factory=dict)
+    logged: dict[str, tuple[float, float]] = field(default_factory=dict, repr=False)
+    """Metric name → (weighted sum, total weight) of the values that have not been written yet."""
+
+    def log(self, metrics: Mapping[str, SupportsFloat], *, weight: float = 1.0) -> None:
+        """Log numbers or one-element tensors to metrics.jsonl, W&B and TensorBoard, under the callback's name.
+
+        Values that are logged several times in one update, such as once per micro-batch, are averaged with `weight`.
+
+        Raises:
+            ValueError: A name is reserved, or a value is not a single number.
+        """
+        if not isinstance(metrics, Mapping):
+            raise ValueError('run.log expects a mapping, as in run.log({"name": value})')
+        for name, value in metrics.items():
+            if not isinstance(name, str) or name in ("kind", "update", "targets"):
+                raise ValueError(f"run.log: expected a string other than kind, update and targets, but got {name!r}")
+            try:
+                number = float(value.detach() if isinstance(value, Tensor) else value)
+            except (TypeError, ValueError, RuntimeError):
+                raise ValueError(f"run.log: expected a single number for {name}, but got {value!r:.60}") from None
+            total, total_weight = self.logged.get(name, (0.0, 0.0))
+            self.logged[name] = total + weight * number, total_weight + weight
+
+
+class Callback:
+    """Optional base class of callbacks. Any object with some of these methods works.
+
+    A run can be interrupted and resumed between any two micro-batches. Apart from `on_train_start`, a resumed run makes
+    the same calls as an uninterrupted run, so it gives the same results if `state_dict` returns all state.
+    """
+
+    def on_train_start(self, run: TrainingContext) -> None:
+        """Run whenever training starts or resumes, after `load_state_dict`."""
+
+    def on_update_start(self, run: TrainingContext) -> None:
+        """Run before an update's first micro-batch."""
+
+    def on_micro_batch_start(self, run: TrainingContext) -> None:
+        """Run before a forward pass. Register module hooks here, so that they do not fire during validation."""
+
+    def on_micro_batch_end(self, run: TrainingContext) -> None:
+        """Run after the backward pass."""
+
+    def on_before_optimizer_step(self, run: TrainingContext) -> None:
+        """Run while each `p.grad` is the gradient of the update's mean loss, before clipping."""
+
+    def on_update_end(self, run: TrainingContext) -> None:
+        """Run after the optimizer step."""
+
+    def on_validation_end(self, run: TrainingContext) -> None:
+        """Run after the validation that ends a virtual epoch."""
+
+    def on_train_end(self, run: TrainingContext) -> None:
+        """Run after the last checkpoint and the final validation."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state to save in checkpoints."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state from a checkpoint."""
+
+
+EVENTS = tuple(name for name in vars(Callback) if name.startswith("on_"))
+"""The methods that training calls, in order."""

@@ -1,0 +1,229 @@
+"""Call the user's callbacks from the training loop, write their metrics and checkpoint their state."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.data.batch import Batch
+from llama_c4.metrics.records import Record
+from llama_c4.metrics.window import StepOutcome
+from llama_c4.optim.state_encoding import StateCodec, UnsupportedState
+from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.trainer.callback import Callback, TrainingContext
+from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.training_plan import Progress, Update
+
+_INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""Element size in bytes → the integer type of that size."""
+
+
+@dataclass(frozen=True)
+class NamedCallback:
+    """A callback with its settings.
+
+    Attributes:
+        name: The name of its config entry, which is the `kind` of its records.
+        class_path: Its target. Saved state is loaded only into a callback with the same name and target.
+        affects_training: Whether it may change the weights, gradients or optimizer.
+    """
+
+    name: str
+    class_path: str
+    callback: Any
+    affects_training: bool
+
+    def find_method(self, name: str) -> Callable[..., Any] | None:
+        """Return a method, unless the callback lacks it or inherits the empty method of `Callback`."""
+        method = getattr(self.callback, name, None)
+        return None if getattr(method, "__func__", None) is getattr(Callback, name) else method
+
+    def encode_state(self, parameters: Sequence[Tensor]) -> Any:
+        """Encode the state for a checkpoint; None if there is none. Tensors are restored to the parameters' device.
+
+        Raises:
+            TrainingError: The state contains a value that a checkpoint cannot hold.
+        """
+        if (state_dict := self.find_method("state_dict")) is None:
+            return None
+        try:
+            return StateCodec(type(self.callback), parameters).encode(state_dict(), "state_dict()")
+        except UnsupportedState as error:
+            raise TrainingError(f"callbacks.{self.name}: {error}. Save tensors, numbers and containers.") from error
+
+    def restore_state(self, encoded: Any, parameters: Sequence[Tensor]) -> None:
+        """Load a result of `encode_state`.
+
+        Raises:
+            CheckpointError: The state cannot be restored safely.
+        """
+        if encoded is None or self.find_method("load_state_dict") is None:
+            return
+        try:
+            codec = StateCodec(type(self.callback), parameters)
+            state = codec.decode(encoded, self.callback.state_dict(), "state_dict()")
+        except UnsupportedState as error:
+            raise CheckpointError(f"callbacks.{self.name}: {error}. Rename the callback to drop its state.") from error
+        self.callback.load_state_dict(state)
+
+
+class CallbackRunner:
+    """The training loop's `Hooks` for a list of callbacks, and their checkpoint component.
+
+    Each call has its own random stream, derived from the seed and the position. A callback's random numbers therefore
+    neither change the run nor depend on interruptions.
+    """
+
+    def __init__(
+        self,
+        callbacks: Sequence[NamedCallback],
+        context: TrainingContext,
+        engine: SingleModelEngine,
+        progress: Progress,
+        *,
+        seed: int,
+        log_record: Callable[[Record], None],
+    ) -> None:
+        self._callbacks = [(named, dataclasses.replace(context, logged={})) for named in callbacks]
+        self._engine, self._progress, self._seed = engine, progress, seed
+        self._context_length, self._device = context.config.model.context_length, next(engine.model.parameters()).device
+        self._log_record = log_record
+        self._started_update = 0
+        if hooked := [named for named in callbacks if named.find_method("on_before_optimizer_step")]:
+            engine.before_optimizer_step = lambda update: self._call("on_before_optimizer_step", update.number)
+            engine.hook_modifies_gradients = any(named.affects_training for named in hooked)
+
+    def start_training(self) -> None:
+        """Notify the callbacks that training starts or resumes."""
+        self._call("on_train_start", self._progress.update)
+        if self._started_update <= self._progress.update:  # otherwise, the pending values belong to the current update
+            self._write_records()
+
+    @contextmanager
+    def micro_batch(self, batch: Batch, update: Update) -> Iterator[None]:
+        """Enclose the forward and backward pass of a micro-batch."""
+        if self._started_update < update.number:
+            self._started_update = update.number
+            self._call("on_update_start", update.number)
+        if not len(batch.tokens):  # this rank has no share of the micro-step
+            yield
+            return
+        self._call("on_micro_batch_start", update.number, batch=batch)
+        yield
+        self._call("on_micro_batch_end", update.number, batch=batch)
+
+    def end_update(self, update: Update, outcome: StepOutcome, lr: float) -> None:
+        """Notify the callbacks of a finished update, and write the metrics that they logged during it."""
+        if any(named.find_method("on_update_end") or context.logged for named, context in self._callbacks):
+            outcome.check()
+            metrics = {"loss": float(outcome.loss), "grad_norm": float(outcome.grad_norm), "lr": lr}
+            self._call("on_update_end", update.number, metrics=metrics)
+            self._write_records()
+
+    def end_probes(self, update: Update, records: Sequence[Record]) -> None:
+        """Notify the callbacks if the records of this update include a validation."""
+        for record in records:
+            if record["kind"] == "validation":
+                self._call("on_validation_end", update.number, metrics=record)
+                self._write_records()
+
+    def end_training(self, final_validation: Record) -> None:
+        """Notify the callbacks that the run has finished."""
+        self._call("on_train_end", self._progress.update, metrics=final_validation)
+        self._write_records()
+
+    def _call(self, event: str, step: int, *, batch: Batch | None = None, metrics: Record | None = None) -> None:
+        for named, context in self._callbacks:
+            if (method := named.find_method(event)) is None:
+                continue
+            self._engine.use_training_weights()
+            context.step, context.metrics = step, dict(metrics or {})
+            context.tokens, context.targets = (None, None) if batch is None else (batch.tokens, batch.targets)
+            purpose = f"callback {named.name} {event}"
+            with fork_global_generators(self._seed, purpose, self._progress.sequences, device=self._device):
+                if named.affects_training:
+                    method(context)
+                else:
+                    with self._require_unchanged(named, event, reads_values=batch is None):
+                        method(context)
+
+    @contextmanager
+    def _require_unchanged(self, named: NamedCallback, event: str, *, reads_values: bool) -> Iterator[None]:
+        """Restore the train/eval mode after a call, and fail if it changed the training state.
+
+        Such a run would otherwise be pooled with runs that lack the callback.
+
+        Args:
+            reads_values: Also detect writes through `.data`, which costs two passes over the weights.
+        """
+        modes = [(module, module.training) for module in self._engine.model.modules()]
+        before = self._describe_state(reads_values)
+        yield
+        for module, is_training in modes:
+            module.training = is_training
+        after = self._describe_state(reads_values)
+        if changed := [name for name in before if before[name] != after[name]]:
+            raise TrainingError(
+                f"callbacks.{named.name}: {event} changed the {' and '.join(changed)}. If that is intended, set "
+                f"callbacks.{named.name}.affects_training=true, which makes the callback part of the recipe."
+            )
+
+    def _describe_state(self, reads_values: bool) -> dict[str, Any]:
+        model, groups = self._engine.model, self._engine.optimizer.param_groups
+        parameters = list(model.parameters())
+        tensors = {"weights": parameters, "gradients": [p.grad for p in parameters if p.grad is not None]}
+        return {
+            **{name: _fingerprint(values, reads_values) for name, values in tensors.items()},
+            "buffers": _fingerprint(list(model.buffers()), reads_values=False),
+            "requires_grad flags": [p.requires_grad for p in parameters],
+            "optimizer's hyperparameters": [
+                {key: value for key, value in group.items() if isinstance(value, float | int | tuple)}
+                for group in groups
+            ],
+        }
+
+    def _write_records(self) -> None:
+        position = {"update": self._progress.update, "targets": self._progress.sequences * self._context_length}
+        for named, context in self._callbacks:
+            means = {name: total / weight for name, (total, weight) in context.logged.items() if weight}
+            context.logged.clear()
+            if means:
+                self._log_record({"kind": named.name, **position, **means})
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return each callback's state, and the metrics that it has logged in an unfinished update."""
+        entries = {
+            named.name: {
+                "class_path": named.class_path,
+                "state": named.encode_state(list(self._engine.model.parameters())),
+                "logged": {name: list(sums) for name, sums in context.logged.items()},
+            }
+            for named, context in self._callbacks
+        }
+        return {"started_update": self._started_update, "callbacks": entries}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the callbacks that the checkpoint has. Callbacks may be added and removed when a run resumes."""
+        self._started_update = state["started_update"]
+        for named, context in self._callbacks:
+            entry = state["callbacks"].get(named.name)
+            if entry is not None and entry["class_path"] == named.class_path:
+                named.restore_state(entry["state"], list(self._engine.model.parameters()))
+                context.logged.update({name: tuple(sums) for name, sums in entry["logged"].items()})
+
+
+def _fingerprint(tensors: Sequence[Tensor], reads_values: bool) -> list[Any]:
+    """Describe tensors by their identities and version counters and, optionally, the sums of their bit patterns."""
+    versions = [(id(tensor), tensor._version) for tensor in tensors]
+    if not (reads_values and tensors):
+        return versions
+    dense = [tensor.detach() for tensor in tensors if not tensor.is_sparse]
+    bits = [tensor.view(_INTEGER_TYPES[tensor.element_size()]) for tensor in dense]
+    return [*versions, *torch.stack([values.sum(dtype=values.dtype).long() for values in bits]).tolist()]
