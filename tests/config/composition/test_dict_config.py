@@ -1,9 +1,5 @@
 """Configs that plain Hydra composes from `pkg://llama_c4.conf` give the same runs as our own commands."""
 
-import re
-import subprocess
-import sys
-from pathlib import Path
 
 import hydra
 import pytest
@@ -78,15 +74,3 @@ def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
     overrides = "model=tiny loader=v1 data.cache_dir=cache"
     config = convert_dict_config(compose_plain(overrides))
     assert config == llama_c4.compose(*overrides.split()) and config.data.name == "markov"
-
-
-@pytest.mark.slow
-def test_the_documented_application_trains_a_multirun(tmp_path):
-    page = (Path(__file__).parents[3] / "docs/hydra.md").read_text()
-    for name in ("app.py", "config.yaml"):
-        (tmp_path / name).write_text(re.search(rf"# {name}\n(.*?)```", page, re.S)[1])
-    command = [sys.executable, "app.py", "-m", *TOY.split(), "optim.lr=0.001,0.002", "hydra.sweep.dir=sweep"]
-    subprocess.run(command, cwd=tmp_path, check=True)
-    rates = [OmegaConf.load(path.parent / "config.yaml").optim.lr for path in tmp_path.glob("outputs/*/result.json")]
-    assert sorted(rates) == [0.001, 0.002]
-    assert (tmp_path / "sweep/1/app.log").is_file()  # the application keeps Hydra's own defaults

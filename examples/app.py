@@ -1,0 +1,23 @@
+"""A Hydra application that trains with llama_c4. It returns the validation loss, which sweeper plugins minimize.
+
+python app.py experiment=demo optim.lr=3e-3
+"""
+
+import json
+
+import hydra
+from omegaconf import DictConfig
+
+import llama_c4
+
+
+@hydra.main(config_path=".", config_name="app", version_base="1.3")
+def main(cfg: DictConfig) -> float:
+    llama_c4.prepare(cfg)
+    folder = llama_c4.train(cfg)
+    print(llama_c4.load(folder).generate(cfg.prompt, tokens=20))
+    return json.loads((folder / "result.json").read_text())["loss"]
+
+
+if __name__ == "__main__":
+    main()
