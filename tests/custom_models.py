@@ -46,6 +46,9 @@ class NanoConfig:
     zero_head: bool = False
 
 
+DEFAULT_CONFIG = NanoConfig()
+
+
 class NanoBlock(nn.Module):
     def __init__(self, is_causal: bool) -> None:
         super().__init__()
@@ -61,7 +64,7 @@ class NanoBlock(nn.Module):
 class Nano(nn.Module):
     """In the style of nanoGPT: a config object, tied weights, a padded vocabulary, and (logits, loss) as output."""
 
-    def __init__(self, vocab_size: int, context_length: int, config: NanoConfig = NanoConfig()) -> None:
+    def __init__(self, vocab_size: int, context_length: int, config: NanoConfig = DEFAULT_CONFIG) -> None:
         super().__init__()
         self.config = config
         self.transformer: Any = nn.ModuleDict(

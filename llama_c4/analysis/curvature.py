@@ -174,7 +174,9 @@ class CurvatureStudy:
             standing=state,
             **self._lanczos_options(),
         )
-        scalars: JsonScalars = {"sharpness/raw": extremes.top[0].value * self._threshold.lr / 2}
+        scalars: JsonScalars = {}
+        if self._threshold.has_single_lr:
+            scalars["sharpness/raw"] = extremes.top[0].value * self._threshold.lr / 2
         for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
             for rank, ritz in enumerate(values, start=1):
                 scalars[f"extremes/{end}_{rank}"] = ritz.value

@@ -146,7 +146,7 @@ def open_analysis(
     Raises:
         UserError: See `run_analysis`.
     """
-    stored = load_weights(path)
+    stored = load_weights(path, training=True)  # the optimizer state and the stored updates refer to these weights
     _warn_skipped(stored.skipped_errors)
     header = stored.header
     config = parse_config(header.config, overrides, source=stored.path)  # validate before local overrides mask errors

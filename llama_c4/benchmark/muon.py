@@ -17,7 +17,7 @@ from statistics import median
 import torch
 
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.param_groups import LAYER_PREFIX
+from llama_c4.optim.roles import describe_parameters
 from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.profiling.interleave import Result, Turns, run_interleaved, time_updates
 from llama_c4.profiling.workload import set_up_cpu_run
@@ -35,7 +35,7 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
         options, *overrides, *([] if name == "torch" else [f"optim.orthogonalize_in={name}"])
     )
     model, rng = build_run_model(config, runtime), torch.Generator().manual_seed(0)
-    matrices = [p for name, p in model.named_parameters() if name.startswith(LAYER_PREFIX) and p.dim() == 2]
+    matrices = [info.parameter for info in describe_parameters(model) if info.role == "matrix"]
     for p in matrices:  # only these get gradients, so only these are updated
         p.grad = torch.randn(p.shape, generator=rng)
     if name == "torch":

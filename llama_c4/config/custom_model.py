@@ -40,13 +40,13 @@ def with_parameter_counts(config: RunConfig) -> RunConfig:
     target = bind_model(model)
     key = target.factory, json.dumps([model.init_args, model.vocab_size, model.context_length], sort_keys=True)
     if key not in _counts:  # the jobs of a sweep often share their model
-        _counts[key] = count_parameters(_construct_without_storage(target), target.subject)
+        _counts[key] = count_parameters(construct_without_storage(target), target.subject)
     total, embedding = _counts[key]
     counted = dataclasses.replace(cast("Any", model), num_parameters=total, num_embedding_parameters=embedding)
     return dataclasses.replace(cast("Any", config), model=counted)
 
 
-def _construct_without_storage(target: BoundTarget) -> nn.Module:
+def construct_without_storage(target: BoundTarget) -> nn.Module:
     """Construct the model on the meta device or, if its constructor needs values, on the CPU."""
     import numpy as np
     import torch

@@ -19,6 +19,7 @@ from torch.func import functional_call
 
 from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.dynamics.objective import Objective
+from llama_c4.model.custom import CustomModel, unwrap_model
 
 
 class GaussNewton:
@@ -58,5 +59,8 @@ class GaussNewton:
         weights = dict(zip(layout.slices, (p.detach() for p in self._objective.parameters), strict=True))
         with dual_level():
             dual_weights = {name: make_dual(weights[name], tangent) for name, tangent in layout.named_views(vector)}
-            tangent: Tensor = unpack_dual(functional_call(self._module, dual_weights, (tokens,))).tangent
+            logits = functional_call(unwrap_model(self._module), dual_weights, (tokens,))
+            if isinstance(self._module, CustomModel):
+                logits = self._module.extract_logits(tokens, logits)
+            tangent: Tensor = unpack_dual(logits).tangent
         return tangent

@@ -43,12 +43,15 @@ class CustomModel(LanguageModel):
         return self._config
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Compute logits: [B, T] → [B, T, V].
+        """Compute logits: [B, T] → [B, T, V]."""
+        return self.extract_logits(tokens, self.module(tokens))
+
+    def extract_logits(self, tokens: Tensor, output: Any) -> Tensor:
+        """Return the logits in the module's output for these tokens.
 
         Raises:
-            ConfigError: The module's output is not logits of this shape.
+            ConfigError: The output has no logits of shape [B, T, V].
         """
-        output = self.module(tokens)
         logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", output)
         if isinstance(logits, tuple | list) and logits:
             logits = logits[0]

@@ -45,11 +45,11 @@ from llama_c4.model.custom import build_custom_model
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.speedrun import build_speedrun
-from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.lr_schedule import WorkerLrs, build_lr_function, build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.estimate import describe_workload, is_batch_whole_set, resolve_loss_backend
 from llama_c4.run.memory_fit import fit_to_memory
+from llama_c4.run.optimizer_checks import build_checked_optimizer
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
@@ -127,8 +127,6 @@ def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
     """Resolve `runtime.cuda_graph=auto`: use graphs where kernel launches would limit throughput."""
     if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or runtime.ranks.size > 1:
         return runtime
-    if isinstance(config.model, CustomModelConfig):  # a replay would skip the model's Python code and its reseeding
-        return replace(runtime, cuda_graph=False)
     tokens_per_forward = resolve_micro_batch_size(config) * config.model.context_length
     if runtime.batch_workers:
         tokens_per_forward *= num_workers(config.topology) or 1
@@ -271,7 +269,7 @@ def build_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Eng
     if isinstance(config.topology, PackedConfig):
         return build_packed_engine(config, config.topology, runtime, plan)
     model = build_run_model(config, runtime)
-    optimizer = build_optimizer(config.optim, model, kernel=runtime.optimizer_kernel, num_updates=plan.num_updates)
+    optimizer = build_checked_optimizer(config, model, runtime, plan)
     grad_clip = require_scalar(config.optim.grad_clip)
     micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)
     shape = (micro_batch_size, config.model.context_length)
@@ -303,7 +301,7 @@ def build_packed_engine(
     arena = Arena(build_packed_model(config, runtime, workers=packed.num_workers))
     return (GraphedPackedEngine if runtime.cuda_graph else PackedEngine)(
         arena,
-        LocalOptimizers(config.optim, arena, decayed=arena.layout.decayed, kernel=runtime.optimizer_kernel),
+        LocalOptimizers(config.optim, arena, kernel=runtime.optimizer_kernel),
         runtime,
         topology=topology,
         gamma=_build_gamma_schedule(

@@ -102,12 +102,12 @@ def check_user_code(config: RunConfig) -> None:
 
         with scratch_job():
             check_extensions(config)
-    if isinstance(optim := config.optim, CustomOptimConfig):
-        from llama_c4.optim.build import load_custom_optimizer
+    if config.optim.groups or isinstance(config.optim, CustomOptimConfig):
         from llama_c4.run.hydra.job import scratch_job
+        from llama_c4.run.optimizer_checks import check_optimizer
 
         with scratch_job():
-            load_custom_optimizer(optim)
+            check_optimizer(config)
 
 
 def describe_workload(config: RunConfig) -> str:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from llama_c4.config.custom_model import _construct_without_storage as construct_without_storage
 from llama_c4.config.custom_model import bind_model
+from llama_c4.config.custom_model import construct_without_storage as construct_without_storage
 from llama_c4.config.instantiate import translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomModelConfig, RunConfig, SpeedrunConfig

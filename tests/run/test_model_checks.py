@@ -41,7 +41,7 @@ def test_a_correct_model_passes_silently_and_consumes_no_random_numbers(name: st
         ("Nano", ["model.config.is_causal=false", "runtime.precision=bfloat16"], "not causal"),
         ("Nano", ["model.config.is_causal=false", "model.config.zero_head=true"], "not causal"),
         ("Nano", ["evaluation.context_length=32"], r"validation pass.*\[1, 32\].*custom_models.py, line"),
-        ("Nano", ["runtime.cuda_graph=true"], "runtime.cuda_graph=true.*custom model"),
+        ("Nano", ["runtime.cuda_graph=true"], "runtime.cuda_graph=true.*custom"),
         ("Recurrent", ["model.bidirectional=true"], "not causal"),
         ("Stateful", FULL_BATCH, "trainer=full_batch"),
         ("Flawed", ["model.flaw=raises"], r"RuntimeError.*custom_models.py, line \d+"),

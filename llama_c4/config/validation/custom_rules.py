@@ -25,11 +25,6 @@ def check_custom_parts(config: RunConfig) -> Iterator[str]:
             "Llama with a worker axis. Select topology=sync."
         )
     if isinstance(config.model, CustomModelConfig):
-        if runtime.cuda_graph is True:
-            yield (
-                "runtime.cuda_graph=true: replaying a graph would skip the Python code of a custom model, and the "
-                "seeding that makes its dropout resumable. Set runtime.cuda_graph=false."
-            )
         defaults = {"attention": ("auto",), "loss": ("auto", "plain"), "recompute": (False,)}
         for name, allowed in defaults.items():
             value = getattr(runtime, name)

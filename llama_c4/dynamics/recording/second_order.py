@@ -25,6 +25,7 @@ from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
 from llama_c4.dynamics.recording.partial_result import ResumeState
+from llama_c4.optim.group_lrs import has_single_lr
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
 
@@ -62,7 +63,7 @@ def measure_curvature(context: UpdateContext) -> StatisticResult:
             "curv/update_quadratic": update_form,
             "curv/stability_ratio": update_form / (-2 * slope) if slope < 0 else math.nan,
             "curv/predicted_change": slope + update_form / 2,
-            "curv/grad_times_lr": lr * normalized["curv/grad"],
+            **({"curv/grad_times_lr": lr * normalized["curv/grad"]} if has_single_lr(context.optimizer) else {}),
         }
 
     return StatisticResult(_measure_on_halves(context, compute_forms, derive_scalars) | {"curv/hessian_products": 2.0})
@@ -146,7 +147,7 @@ def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, sta
         "extremes/bottom_1": bottom.value,
         "extremes/bottom_1_residual": bottom.residual,
         "extremes/asymmetry": extremes.asymmetry,
-        "sharpness/raw": top.value * context.snapshot.lr / 2,
+        **({"sharpness/raw": top.value * context.snapshot.lr / 2} if has_single_lr(context.optimizer) else {}),
         HVP_COUNT_KEY: float(extremes.products),
     }
 
@@ -237,8 +238,10 @@ def build_norm_ball(
 ) -> Ball | None:
     """Build the unit ball whose extreme points are the optimizer's updates at lr = 1 without momentum.
 
-    Returns None for optimizers other than sign descent and Muon.
+    Returns None for optimizers other than sign descent and Muon, and if parameter groups have their own learning rates.
     """
+    if not has_single_lr(optimizer):
+        return None
     update_rules = {group["semantics"].split("/")[0] for group in optimizer.param_groups if "semantics" in group}
     if update_rules == {"sign"}:
         return Cube()
