@@ -5,8 +5,8 @@
 defaults:
   - optional _cli: hydra # in _plugins/, which only our own commands search
   - model: 20m
+  - lr_schedule: cosine # before optim, so that an optimizer can select its schedule
   - optim: adamw
-  - lr_schedule: cosine
   - data: c4
   - loader: v2
   - training: default

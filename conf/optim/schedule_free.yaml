@@ -3,6 +3,7 @@
 defaults:
   - custom
   - _self_
+  - override /lr_schedule@_global_.lr_schedule: constant
 
 _target_: schedulefree.AdamWScheduleFree
 lr: ${preset.lr}

@@ -80,6 +80,11 @@ def test_a_saved_model_is_counted_again_only_if_it_is_overridden(tmp_path: Path)
     assert "model._target_=not_installed.Model" in to_overrides(saved)
 
 
+def test_schedule_free_selects_a_constant_schedule_unless_another_is_chosen() -> None:
+    assert compose_config(["experiment=demo", "optim=schedule_free"]).lr_schedule.name == "constant"
+    assert compose_config(["optim=schedule_free", "lr_schedule=wsd"]).lr_schedule.name == "wsd"
+
+
 def test_a_data_target_does_not_use_the_default_cache() -> None:
     config = compose_config(["data._target_=my.Texts", "data.column=text"])
     assert config == compose_config(["data=custom", "data.class_path=my.Texts", "data.init_args.column=text"])
