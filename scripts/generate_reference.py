@@ -17,7 +17,7 @@ from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.commands.main import COMMAND_GROUPS, build_parser
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import conf_dir, group_choices
-from llama_c4.config.fields import Leaf, get_fields, list_leaves
+from llama_c4.config.fields import ENTRY_SCHEMAS, Leaf, get_fields, list_leaves
 from llama_c4.config.schema import RunConfig
 
 REFERENCE_DIR = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -87,6 +87,8 @@ def compose_choice(override: str) -> Any:
 def find_default(key: str, variants: Sequence[str]) -> str:
     """Format the value of a key in the default config, or else in the first group choice that has the key."""
     section = key.partition(".")[0]
+    if ".NAME." in key or key.endswith(".class_path"):
+        return ""
     # The choice that is named after the variant comes first.
     choices = sorted(list_choices(section), key=lambda choice: choice not in variants)
     for override in ["", *(f"{section}={choice}" for choice in choices)]:
@@ -114,12 +116,12 @@ def format_section(section: str, leaves: Sequence[Leaf]) -> str:
         definitions.setdefault(definition, []).extend(leaf.variants)
     rows = [
         (
-            f"`{key}`",
+            f"`{key.replace('.class_path', '._target_')}`",
             doc,
             find_default(key, variants),
             rule,
             "" if set(variants) == set(all_variants) else format_code(dict.fromkeys(variants)),
-            kind,
+            "observation, unless affects_training" if key.startswith("callbacks") else kind,
         )
         for (key, doc, rule, kind), variants in definitions.items()
     ]
@@ -130,7 +132,8 @@ def format_section(section: str, leaves: Sequence[Leaf]) -> str:
 def generate_settings() -> str:
     """Generate the settings reference."""
     groups = [(f"`{group}`", format_code(list_choices(group))) for group in group_choices()]
-    leaves = list_leaves(RunConfig, "")
+    entries = [leaf for key, schema in ENTRY_SCHEMAS.items() for leaf in list_leaves(schema, f"{key}.NAME.")]
+    leaves = [*list_leaves(RunConfig, ""), *entries]
     sections = [
         format_section(section, [leaf for leaf in leaves if leaf.key.partition(".")[0] == section])
         for section in get_fields(RunConfig)

@@ -283,6 +283,8 @@ def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:
         lists = [member for member in arguments if get_origin(member) is tuple]
         scalars = [member for member in arguments if member not in lists]
         description = " or ".join(_describe_type(member, bounds) for member in scalars)
+        if lists and (entry := get_args(lists[0])[0]) in scalars and (entry is str or get_origin(entry) is Literal):
+            return f"{description}, or a list of such values"
         if lists and set(get_union_members(get_args(lists[0])[0])) == set(scalars):
             return f"{description}, or a list with one per worker"
         return ", or ".join([*map(_describe_type, lists), description])

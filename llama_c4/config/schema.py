@@ -83,9 +83,9 @@ class CustomClass:
     """A user-supplied class or function with its arguments; see `config.instantiate`."""
 
     class_path: str = recipe(pattern=IMPORT_PATH)
-    """Import path of the class or function, MODULE.NAME. Set it as _target_."""
+    """Import path of the class or function, MODULE.NAME. It is stored as class_path."""
     init_args: Arguments = recipe()
-    """Its arguments. Set them next to _target_, or here if a setting of the section has the same name."""
+    """Arguments of the target. Set them next to _target_, or here if a setting of the section has the same name."""
 
 
 def _no_entries() -> Any:
@@ -224,7 +224,7 @@ class ParamGroupConfig:
     weight_decay: NonNegativeFloat | None = recipe(default=None)
     """Weight decay of all parameters in the group. null keeps the optimizer's rule."""
     class_path: str | None = recipe(pattern=IMPORT_PATH, default=None)
-    """A second optimizer class, which updates this group. Set it as _target_."""
+    """A second optimizer class, which updates this group."""
     init_args: Arguments = recipe(default_factory=dict)
     """Other options of the group, such as betas or rank, or the arguments of its optimizer. Set them directly in the
     group."""
