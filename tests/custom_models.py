@@ -185,6 +185,8 @@ class Flawed(nn.Module):
         match self.flaw:
             case "raises":
                 x = x.view(7, -1)
+            case "late_buffer":
+                self.register_buffer("cache", x.detach())
             case "no_logits":
                 return {"scores": x}
             case "declared_leak":

@@ -19,7 +19,7 @@ from llama_c4.config.instantiate import describe_exception, translate_user_error
 from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
-from llama_c4.model.custom import CustomModel
+from llama_c4.model.custom import EXTRA_STATE, CustomModel
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators, make_generator
@@ -87,6 +87,8 @@ class _ModelCheck:
     def _check_passes(self) -> None:
         """Run a training pass, save and load the state, and run a validation pass, all as the run will."""
         model, tokens = self._model, self._tokens
+        with translate_user_errors(self.subject, "state_dict"):
+            initial_shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
         with translate_user_errors(self.subject, f"a training pass on token ids of shape {list(tokens.shape)}"):
             with self._runtime.autocast():
                 loss = model.loss_sum(tokens, tokens)
@@ -103,6 +105,12 @@ class _ModelCheck:
                     f"{self.subject}: its extra state cannot be loaded with weights_only=True. Let get_extra_state "
                     "return only tensors, numbers, strings, and lists and dicts of them."
                 ) from None
+        resized = [name for name, tensor in state.items() if tensor.shape != initial_shapes.get(name)]
+        if name := next((name for name in resized if not name.endswith(EXTRA_STATE)), None):
+            raise ConfigError(
+                f"{self.subject}: a forward pass creates or resizes {name}, so a new model cannot load a checkpoint. "
+                "Create it in the constructor or, if it is a cache, register it with persistent=False."
+            )
         if any("_orig_mod" in name for name in state):
             raise ConfigError(f"{self.subject}: the model calls torch.compile. Remove that; set runtime.compile=true.")
         length = self._config.evaluation.context_length or self._config.model.context_length

@@ -47,6 +47,7 @@ def test_a_correct_model_passes_silently_and_consumes_no_random_numbers(name: st
         ("Flawed", ["model.flaw=raises"], r"RuntimeError.*custom_models.py, line \d+"),
         ("Flawed", ["model.flaw=no_logits"], "a dict without logits"),
         ("Flawed", ["model.flaw=few_logits"], "model.vocab_size=64"),
+        ("Flawed", ["model.flaw=late_buffer"], "resizes cache.*persistent=False"),
         ("Flawed", ["model.flaw=detached"], "no gradient"),
         ("Flawed", ["model.flaw=extra_state"], "weights_only=True"),
         ("Flawed", ["model.flaw=size"], "1,089 parameters.*1088"),
