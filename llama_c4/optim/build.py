@@ -210,7 +210,3 @@ OPTIMIZERS: dict[type, Callable[..., torch.optim.Optimizer]] = {
     AnvilConfig: build_matrix_optimizer,
     SpeedrunOptimConfig: build_matrix_optimizer,
 }
-
-
-def load_custom_optimizer(optim: CustomOptimConfig) -> None:
-    plan_main_optimizer(optim, [])

@@ -26,6 +26,8 @@ MUON_ADAMW = CustomClass(class_path="torch.optim.AdamW", init_args={"betas": [0.
 """The optimizer for the parameters that torch's Muon cannot or should not update."""
 MUON_ADAMW_LR_RATIO = 0.35
 """Its learning rate relative to Muon's, as in modded-nanogpt (0.008 / 0.023), unless Muon matches AdamW's RMS."""
+CLOSURE_HINT = "Optimizers that evaluate the loss again within a step, such as SAM and L-BFGS, are not supported."
+GROUPS_HINT = "The constructor gets only a list of parameter groups: dicts with `params` and `param_names`."
 
 
 class RecordingGroup(dict[str, Any]):
@@ -145,8 +147,18 @@ def bind_optimizer(key: str, config: CustomClass) -> BoundTarget:
     """
     reserved = {"params": "the model", "lr": f"{key}.lr", "weight_decay": f"{key}.weight_decay"}
     reserved["adamw_wd"] = "optim.groups.NAME.weight_decay"  # Muon classes ignore it if a group has a weight decay
-    first_argument = next(iter(_read_parameters(key, config.class_path)), "params")
-    if first_argument not in ("optimizer", "model", *config.init_args):
+    parameters = _read_parameters(key, config.class_path)
+    subject = f"{key}._target_={config.class_path}"
+    if hasattr(import_target(key, config.class_path, base=torch.optim.Optimizer), "second_step"):
+        raise ConfigError(f"{subject}: this class has a first_step() and a second_step(). {CLOSURE_HINT}")
+    if "model" in parameters and parameters["model"].default is inspect.Parameter.empty:
+        raise ConfigError(f"{subject}: its constructor needs the model. {GROUPS_HINT}")
+    first_argument = next(iter(parameters), "params")
+    if first_argument == "optimizer" and first_argument not in config.init_args:
+        raise ConfigError(
+            f"{subject} wraps another optimizer. Set '{key}.optimizer={{_target_:torch.optim.AdamW,_partial_:true}}'."
+        )
+    if first_argument not in config.init_args:
         reserved[first_argument] = "the model"
     return bind_target(key, config, base=torch.optim.Optimizer, reserved=reserved)
 

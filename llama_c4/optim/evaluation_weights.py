@@ -45,6 +45,8 @@ class EvaluationWeights:
         if self._training_weights:
             return
         for optimizer in self._optimizers:
+            if not any(optimizer.state.values()):  # before the first step, where some classes cannot switch
+                continue
             parameters = [p for group in optimizer.param_groups for p in group["params"]]
             copies = [p.detach().clone() for p in parameters]
             with preserve_rng_state(parameters[0].device):  # the conversions may round stochastically

@@ -64,7 +64,7 @@ class LocalOptimizers:
         storages: The [N, D] storage of each moment, by state key.
     """
 
-    def __init__(self, optim: OptimConfig, arena: _Arena, *, kernel: str, decayed: int = 0) -> None:
+    def __init__(self, optim: OptimConfig, arena: _Arena, *, kernel: str) -> None:
         """Create the optimizers.
 
         Args:

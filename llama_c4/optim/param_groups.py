@@ -21,8 +21,6 @@ from llama_c4.config.schema import (
 from llama_c4.optim.group_selection import Group
 from llama_c4.optim.roles import ParameterInfo
 
-LAYER_PREFIX = "layers."
-"""Name prefix of the parameters in transformer layers."""
 DOWN_PROJECTION_SUFFIX = "ffn.w_down.weight"
 """Name suffix of Llama's down projections."""
 ADAM_TABLE_ENTRIES = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 
 import torch
 from torch import nn
@@ -19,14 +19,17 @@ from llama_c4.model.llama import Llama
 from llama_c4.model.speedrun import Speedrun
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
 from llama_c4.optim.combined import CombinedOptimizer, list_members
-from llama_c4.optim.custom import CustomPlan
+from llama_c4.optim.custom import MUON_FLAG, CustomPlan
 from llama_c4.optim.evaluation_weights import has_modes
-from llama_c4.optim.group_lrs import LR_FACTOR
+from llama_c4.optim.group_lrs import LR_FACTOR, has_single_lr
 from llama_c4.optim.group_selection import summarize_names
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.optim.roles import describe_parameters
+from llama_c4.optim.sgd import Descent
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import TrainingPlan
 
 logger = get_logger(__name__)
@@ -58,28 +61,31 @@ def _build_model_without_storage(config: RunConfig) -> nn.Module:
 def build_checked_optimizer(
     config: RunConfig, model: nn.Module, runtime: Runtime, training_plan: TrainingPlan
 ) -> torch.optim.Optimizer:
-    """Build the optimizer of a run after the checks of `check_optimizer`, and log its groups and any warnings."""
-    members, warnings, kernel = [], [], runtime.optimizer_kernel
-    plans = plan_optimizers(config.optim, model, num_updates=training_plan.num_updates)
-    for plan in plans:
+    """Build the optimizer of a run, after the checks of `check_optimizer`."""
+    members, kernel = [], runtime.optimizer_kernel
+    for plan in plan_optimizers(config.optim, model, num_updates=training_plan.num_updates):
         if isinstance(plan, BuiltInPlan):
             members.append(plan.build(kernel))
             continue
-        warnings += run_trial(plan, kernel)
+        for warning in run_trial(plan, kernel):
+            if runtime.ranks.is_rank_zero:
+                logger.warning(warning)
         with translate_user_errors(plan.target.subject, "the constructor"):
             members.append(plan.build(kernel))
-        if has_modes(members[-1]) and _schedule_decays(config, training_plan):
-            warnings.append(
-                f"lr_schedule={config.lr_schedule.name} decays the learning rate, but {plan.config.class_path} has "
-                "separate evaluation weights. If it is schedule-free, select lr_schedule=constant"
+    return members[0] if len(members) == 1 else CombinedOptimizer(members)
+
+
+def describe_optimizer(config: RunConfig, engine: object, plan: TrainingPlan) -> Iterator[str]:
+    """Yield the lines for the start of a run's log: its parameter groups, and a warning about its schedule."""
+    if not isinstance(engine, SingleModelEngine):
+        return
+    yield from _describe_groups(config, engine.model, engine.optimizer)
+    for member in list_members(engine.optimizer):
+        if has_modes(member) and _schedule_decays(config, plan):
+            yield (
+                f"warning: lr_schedule={config.lr_schedule.name} decays the learning rate, but {type(member).__name__} "
+                "has separate evaluation weights. If it is schedule-free, select lr_schedule=constant"
             )
-    optimizer = members[0] if len(members) == 1 else CombinedOptimizer(members)
-    if runtime.ranks.is_rank_zero:
-        for line in _describe_groups(config, plans, optimizer):
-            logger.info(line)
-        for warning in warnings:
-            logger.warning(warning)
-    return optimizer
 
 
 def _schedule_decays(config: RunConfig, plan: TrainingPlan) -> bool:
@@ -88,24 +94,21 @@ def _schedule_decays(config: RunConfig, plan: TrainingPlan) -> bool:
     return any(get_lr(plan.update(index)) > get_lr(plan.update(last)) for index in indices)
 
 
-def _describe_groups(
-    config: RunConfig, plans: Sequence[BuiltInPlan | CustomPlan], optimizer: torch.optim.Optimizer
-) -> list[str]:
+def _describe_groups(config: RunConfig, model: nn.Module, optimizer: torch.optim.Optimizer) -> Iterator[str]:
     """Describe each group in one line, unless the groups are just the usual ones of this optimizer and model."""
-    is_usual = not config.optim.groups and len(plans) == 1
-    is_usual &= all(group.get(LR_FACTOR, 1.0) == 1 and "use_muon" not in group for group in optimizer.param_groups)
+    is_usual = not config.optim.groups and has_single_lr(optimizer) and MUON_FLAG not in optimizer.param_groups[0]
     if is_usual and not (isinstance(optimizer, MatrixOptimizer) and isinstance(config.model, CustomModelConfig)):
-        return []
-    infos = {info.parameter: info for plan in plans for group in plan.groups for info in group.members}
-    lines = []
-    for plan, member in zip(plans, list_members(optimizer), strict=True):
+        return
+    infos = {info.parameter: info for info in describe_parameters(model)}
+    for member in list_members(optimizer):
         for group in member.param_groups:
-            name = plan.config.class_path if isinstance(plan, CustomPlan) else plan.optim.name
-            lr = get_reference_lr(config.optim) * group.get(LR_FACTOR, 1.0)
-            if isinstance(member, MatrixOptimizer) and isinstance(group["lr_ratio"], float):
-                lr *= group["lr_ratio"]
-            if not group.get("use_muon", not isinstance(member, MatrixOptimizer) or group["role"] == "matrix"):
-                name += "'s Adam"
+            name = config.optim.name if isinstance(member, MatrixOptimizer | Descent) else type(member).__name__
+            lr, is_adam = get_reference_lr(config.optim) * group.get(LR_FACTOR, 1.0), not group.get(MUON_FLAG, True)
+            if isinstance(member, MatrixOptimizer):
+                lr *= group["lr_ratio"] if isinstance(group["lr_ratio"], float) else 1.0  # a bank has several
+                is_adam = group["role"] != "matrix"
             names = summarize_names((infos[p] for p in group["params"] if p in infos), limit=4)
-            lines.append(f"parameter group: {name}, lr {lr:.3g}, weight decay {group.get('weight_decay', 0)}: {names}")
-    return lines
+            yield (
+                f"parameter group: {name}{' (Adam part)' * is_adam}, lr {lr:.3g}, "
+                f"weight decay {group.get('weight_decay', 0.0):g}: {names}"
+            )

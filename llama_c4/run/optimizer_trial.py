@@ -23,13 +23,21 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomClass
-from llama_c4.optim.custom import MUON_FLAG, CustomPlan, RecordingGroup, bind_optimizer, select_matrices
+from llama_c4.optim.custom import (
+    CLOSURE_HINT,
+    GROUPS_HINT,
+    MUON_FLAG,
+    CustomPlan,
+    RecordingGroup,
+    bind_optimizer,
+    select_matrices,
+)
 from llama_c4.optim.custom_state import build_custom_state, load_custom_state
 from llama_c4.optim.evaluation_weights import EvaluationWeights, preserve_rng_state
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.optim.state_encoding import UnsupportedState
 
-NUM_UPDATES = 8
+NUM_UPDATES = 12
 RESUME_POINTS = (0, 1, 5)
 """Numbers of completed updates at which the second run is saved and resumed."""
 SMALL_SIZE = 16
@@ -39,10 +47,9 @@ LARGE_SIZE = 1024
 ROUNDING_ULPS = 16
 """A resumed run may differ by this many units in the last place, for classes that recompute values when loading."""
 _STEP_HINTS = {
-    r"closure": "Training passes no closure, so optimizers that evaluate the loss again (SAM, L-BFGS) are unsupported.",
-    r"grad_fn|create_graph": "Training keeps no autograd graph, so optimizers that need one are unsupported.",
-    r"'dict' object has no attribute": "The constructor must accept a list of parameter groups (dicts).",
-    r"'list' object has no attribute": "The first argument is a list of parameter groups, not a model.",
+    r"closure|LBFGS": CLOSURE_HINT,
+    r"grad_fn|create_graph": "Training keeps no autograd graph, so optimizers that need one are not supported.",
+    r"'(dict|list|RecordingGroup)' object has no attribute": GROUPS_HINT,
 }
 
 
@@ -158,7 +165,9 @@ class _Trial:
             return [f"{self._subject} adapts its own learning rate, but the schedule resets it before every update"]
         is_recorded = all(isinstance(group, RecordingGroup) for group in self._optimizer.param_groups)
         if is_recorded and not any("lr" in group.read_keys for group in self._groups):
-            return [f"{self._subject} does not read the `lr` of its parameter groups, so the schedule has no effect"]
+            return [
+                f"{self._subject} did not read the `lr` of its groups in a test, so the schedule may have no effect"
+            ]
         return []
 
     def _check_values(self, key: str, options: dict[str, Any]) -> None:

@@ -94,7 +94,7 @@ class SingleModelEngine(AccumulatingEngine):
         self.use_training_weights()
         divisor = num_targets
         if self.before_optimizer_step is not None:
-            set_lr(self._optimizer, lr)
+            set_lr(self._optimizer, lr)  # only here, so that the hook can change it
             divisor = self._call_hook(self.before_optimizer_step, update, num_targets)
         observer, gradients = get_active_observer(self.observer, update), self._gradients()
         loss = loss_sum / num_targets
@@ -103,7 +103,8 @@ class SingleModelEngine(AccumulatingEngine):
         if observer is not None:
             self.divergence_check.raise_if_diverged()
             observer.before_step(update, torch._foreach_div(gradients, divisor), float(lr), float(loss))
-        set_lr(self._optimizer, lr)
+        if self.before_optimizer_step is None:
+            set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
         with self._limit_compilation():
             step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)

@@ -7,6 +7,7 @@ from several checkpoint files. The survey takes minutes, so CI runs only a few c
 from __future__ import annotations
 
 import importlib
+import logging
 import sys
 import tempfile
 import warnings
@@ -107,6 +108,7 @@ def list_classes(library: str) -> list[str]:
 def main(names: Sequence[str]) -> int:
     """Survey the given libraries or classes, print a table, and return 1 if a class differs or crashes."""
     warnings.simplefilter("ignore")
+    logging.disable(logging.INFO)
     counts: dict[str, Counter[str]] = {}
     for name in names or LIBRARIES:
         for class_path in list_classes(name) if name in (*LIBRARIES, "schedulefree") else [name]:

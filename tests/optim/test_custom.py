@@ -1,4 +1,4 @@
-"""Custom optimizers from `class_path`: early validation, and saving of their group state."""
+"""Custom optimizers: the checks before training, learning rates, and saving and loading."""
 
 from __future__ import annotations
 
@@ -10,11 +10,18 @@ import pytest
 import torch
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.errors import ConfigError
-from llama_c4.optim.build import build_optimizer, load_custom_optimizer
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.model.llama import Llama
+from llama_c4.optim.build import build_optimizer, plan_optimizers
+from llama_c4.optim.custom import CustomPlan
+from llama_c4.optim.group_lrs import set_lr
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.run.optimizer_trial import run_trial
+from llama_c4.runtime.seeding import get_rng_state
+from tests.end_to_end.runs import assert_same
 from tests.optim.cases import optim_config, step, trained
-from tests.tiny_llama import tiny_llama
+from tests.optim.survey import classify
+from tests.tiny_llama import llama_config, tiny_llama
 from tests.tiny_training import bitwise_equal, weights
 
 
@@ -41,6 +48,12 @@ def custom(class_path: str, *overrides: str) -> Any:
     return compose_config(["optim=custom", "optim.lr=0.01", f"optim.class_path={class_path}", *overrides]).optim
 
 
+def check(optim: Any, model: Any = None) -> list[str]:
+    plans = plan_optimizers(optim, model or tiny_llama())
+    return [warning for plan in plans if isinstance(plan, CustomPlan) for warning in run_trial(plan, "auto")]
+
+
+CLASSES = "tests.optim.classes"
 COUNTING = f"{__name__}.Counting"
 NADAM = "torch.optim.NAdam"
 
@@ -48,23 +61,34 @@ NADAM = "torch.optim.NAdam"
 @pytest.mark.parametrize(
     ("class_path", "overrides", "fragments"),
     [
-        ("nowhere.Lion", [], ["optim.class_path=nowhere.Lion", "ModuleNotFoundError"]),
-        ("torch.optim.Nadam", [], ["optim.class_path=torch.optim.Nadam", "torch.optim.Optimizer", "Adam"]),
-        ("math.sqrt", [], ["optim.class_path=math.sqrt", "torch.optim.Optimizer"]),
-        (NADAM, ["optim.init_args.beta=0.9"], ["NAdam", "optim.init_args.betas"]),
-        (NADAM, ["optim.init_args.betas=0.9"], ["optim.init_args.betas=0.9", "tuple[float, float]"]),
+        ("nowhere.Lion", [], ["optim._target_=nowhere.Lion", "no such module"]),
+        ("torch.optim.Nadam", [], ["optim._target_=torch.optim.Nadam", "torch.optim.Optimizer", "Adam"]),
+        ("math.sqrt", [], ["optim._target_=math.sqrt"]),
+        (NADAM, ["optim.init_args.beta=0.9"], ["NAdam", "optim.betas"]),
+        (NADAM, ["optim.init_args.betas=0.9"], ["optim.betas=0.9", "tuple[float, float]"]),
         (NADAM, ["optim.init_args.betas=[0.9,2]"], ["ValueError: Invalid beta parameter"]),
-        (NADAM, ["optim.init_args.weight_decay=0.1"], ["optim.init_args.weight_decay", "optim.weight_decay"]),
-        (COUNTING, ["optim.init_args.words={}"], ["optim.init_args.rate", "Counting"]),
+        (NADAM, ["optim.init_args.weight_decay=0.1"], ["is set by optim.weight_decay"]),
+        (COUNTING, ["optim.init_args.words={}"], ["optim.rate", "Counting"]),
         ("torch.optim.Rprop", ["optim.weight_decay=0.1"], ["torch.optim.Rprop", "Set optim.weight_decay=0"]),
         ("torch.optim.LBFGS", [], ["torch.optim.LBFGS", "test step"]),
         ("torch.optim.SparseAdam", [], ["does not support dense gradients"]),
         (f"{__name__}.Broken", [], ["KeyError: 'momentum' (test_custom.py, line "]),
+        (f"{CLASSES}.HidesMomentum", [], ["HidesMomentum", "resumed run would differ"]),
+        (f"{CLASSES}.EvalChangesState", [], ["eval()"]),
+        (f"{CLASSES}.KeepsIterator", [], ["state_dict().state.0.iterator is a builtins.range_iterator"]),
+        (f"{CLASSES}.NeedsHessian", [], ["update_hessian()"]),
+        (f"{CLASSES}.NeedsMatrices", [], ["+optim.groups.rest._target_=torch.optim.AdamW"]),
+        (f"{CLASSES}.FixesSecondGroup", ["optim.lr=0"], ["optim.lr=0", "0.003"]),
+        (f"{CLASSES}.ReadsScale", ["optim.groups.norm.scael=2"], ["optim.groups.norm.scael=2", "norm.scale?"]),
+        (NADAM, ["optim.groups.norm.rank=2"], ["optim.groups.norm.rank=2", "no effect"]),
+        (NADAM, ["optim.groups.norm.betas=[0.9,2]"], ["optim.groups.norm.betas=[0.9,2]", "Invalid beta"]),
+        (NADAM, ["optim.groups.norm._target_=torch.optim.SGD", "optim.groups.norm.momentun=0.9"], ["norm.momentum?"]),
+        ("torch.optim.Rprop", ["optim.groups.norm.weight_decay=0.1"], ["optim.groups.norm.weight_decay=0.1"]),
     ],
 )
 def test_unusable_class_or_argument_is_rejected(class_path: str, overrides: list[str], fragments: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
-        load_custom_optimizer(custom(class_path, *overrides))
+        check(custom(class_path, *overrides))
     message = str(caught.value)
     assert all(fragment in message for fragment in fragments) and "\n" not in message, message
 
@@ -95,3 +119,81 @@ def test_counters_in_parameter_groups_are_saved() -> None:
     for update in range(3, 6):
         step(second, model, update)
     assert bitwise_equal(weights(model), weights(expected))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    ["CountsInAttribute", "Noisy", "KeepsOtherTypes", "ExtendedAdamW", "RejectsUnknownOptions", "UpdatesHessian"],
+)
+def test_resumes_exactly_from_checkpoint_files(name: str) -> None:
+    assert classify(f"{CLASSES}.{name}", num_updates=6, resume_after=(3, 8)).startswith("exact")
+
+
+def test_suggested_overrides_for_a_matrix_optimizer_work() -> None:
+    with pytest.raises(ConfigError) as caught:
+        check(custom(f"{CLASSES}.NeedsMatrices"))
+    overrides = [word for word in str(caught.value).split() if word.startswith("+optim.")]
+    assert len(overrides) == 3 and check(custom(f"{CLASSES}.NeedsMatrices", *overrides)) == []
+
+
+def test_class_that_needs_large_tensors_is_tested_on_them() -> None:
+    assert check(custom(f"{CLASSES}.NeedsLargeTensors"), Llama(llama_config(hidden_size=64), device="meta")) == []
+
+
+@pytest.mark.parametrize(("name", "fragment"), [("AdaptsLr", "resets"), ("IgnoresLr", "no effect")])
+def test_class_that_does_not_follow_the_schedule_gets_a_warning(name: str, fragment: str) -> None:
+    (warning,) = check(custom(f"{CLASSES}.{name}"))
+    assert name in warning and fragment in warning
+
+
+def test_trial_changes_neither_the_model_nor_the_global_generators() -> None:
+    optim, model = custom(f"{CLASSES}.Noisy"), tiny_llama()
+    before = get_rng_state()
+    check(optim, model)
+    assert_same(get_rng_state(), before)
+    assert bitwise_equal(weights(model), weights(tiny_llama())) and all(p.grad is None for p in model.parameters())
+
+
+@pytest.mark.parametrize(("name", "expected"), [("HalvesSecondGroup", 0.001), ("FixesSecondGroup", 0.0006)])
+def test_learning_rates_that_the_class_sets_follow_the_schedule(name: str, expected: float) -> None:
+    optimizer = build_optimizer(custom(f"{CLASSES}.{name}"), tiny_llama(), kernel="auto")
+    set_lr(optimizer, 0.002)
+    assert [group["lr"] for group in optimizer.param_groups] == pytest.approx([0.002, expected], rel=1e-15)
+
+
+@pytest.mark.parametrize("name", ["Base", "RejectsUnknownOptions"])
+def test_groups_have_parameter_names(name: str) -> None:
+    model = tiny_llama()
+    for group in build_optimizer(custom(f"{CLASSES}.{name}"), model, kernel="auto").param_groups:
+        assert [id(model.get_parameter(key)) for key in group["param_names"]] == [id(p) for p in group["params"]]
+
+
+@pytest.mark.parametrize("class_path", [NADAM, COUNTING, f"{CLASSES}.HalvesSecondGroup"])
+def test_state_in_the_older_format_resumes_with_one_learning_rate(class_path: str) -> None:
+    optim = custom(class_path, *["optim.init_args={words:{},rate:0.5}"] * (class_path == COUNTING))
+    expected, model = tiny_llama(), tiny_llama()
+    first, second = (build_optimizer(optim, m, kernel="auto") for m in (expected, model))
+    for group in first.param_groups:
+        del group["schedule_factor"], group["param_names"]
+    for update in range(2):
+        step(first, expected, update)
+    saved = {
+        "name": type(first).__name__,
+        "rule": {},
+        "parameters": {name: first.state[p] for name, p in expected.named_parameters() if first.state.get(p)},
+        "groups": [{k: v for k, v in g.items() if k not in ("params", "lr", "foreach")} for g in first.param_groups],
+    }
+    model.load_state_dict(expected.state_dict())
+    load_optimizer_state(second, model, saved)
+    step(first, expected, 3)
+    step(second, model, 3)
+    assert bitwise_equal(weights(model), weights(expected))
+
+
+def test_saved_attribute_cannot_replace_a_method() -> None:
+    model = tiny_llama()
+    optimizer = build_optimizer(custom(f"{CLASSES}.Base"), model, kernel="auto")
+    saved = build_named_optimizer_state(optimizer, model)
+    with pytest.raises(CheckpointError, match=r"self\.direction"):
+        load_optimizer_state(optimizer, model, saved | {"attributes": {"direction": 1}})

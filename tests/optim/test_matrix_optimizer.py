@@ -192,14 +192,14 @@ def test_event_after_the_end_of_the_run_is_rejected(overrides: list[str], hints:
     build_run_plan(compose_config(["optim=anvil", "optim.engage_step=99", *budget]))
 
 
-def test_model_without_layer_matrices_is_rejected() -> None:
+def test_model_without_hidden_matrices_is_rejected() -> None:
     with pytest.raises(ConfigError, match="optim=adamw"):
-        build_optimizer(optim_config("muon"), nn.Linear(3, 3).double(), kernel="auto")
+        build_optimizer(optim_config("muon"), nn.Sequential(nn.Embedding(5, 3), nn.Linear(3, 5)), kernel="auto")
 
 
-@every_rule
-def test_three_dimensional_parameter_is_rejected(name: str) -> None:
+@rules_with_adamw
+def test_three_dimensional_parameter_goes_to_adamw(name: str) -> None:
     model = tiny_llama()
-    model.register_parameter("bank", nn.Parameter(torch.zeros(2, 3, 4, dtype=torch.float64)))
-    with pytest.raises(ConfigError, match=r"bank .*\(2, 3, 4\)"):
-        build_optimizer(optim_config(name), model, kernel="auto")
+    model.register_parameter("kernel", nn.Parameter(torch.zeros(2, 3, 5, dtype=torch.float64)))
+    groups = build_optimizer(optim_config(name), model, kernel="auto").param_groups
+    assert [group["role"] for group in groups if "kernel" in group["param_names"]] == ["embedding"]

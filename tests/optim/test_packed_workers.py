@@ -107,3 +107,18 @@ def test_padding_stays_zero(name: str) -> None:
         used[columns.offset : columns.offset + columns.size] = True
     for storage in (arena.parameters, *engine.optimizers.storages.values()):
         assert not storage[:, ~used].any()
+
+
+@pytest.mark.parametrize(("name", "option"), [("adamw", "beta2=0.5"), ("heavy_ball", "momentum=0.2")])
+def test_parameter_groups_match_independent_runs_and_resume_standalone(name: str, option: str) -> None:
+    groups = ["embedding.lr=0.002", "norm.weight_decay=0.3", "up.pattern=*.w_up.*", "up.lr_ratio=3", f"up.{option}"]
+    optim, lrs = optim_config(name, *(f"optim.groups.{setting}" for setting in groups)), (0.01, 0.03)
+    packed = packed_engine(packed_llama(2, seed=42), packed_config("identity", 2), optim=replace(optim, lr=lrs))
+    train(packed, range(2), max(lrs))
+    engines = [llama_engine(tiny_llama(), replace(optim, lr=lr)) for lr in lrs * 2]
+    for worker in range(2):
+        engines[2 + worker].load_state_dict(Lane(packed, worker).state_dict())
+    train(packed, range(2, 4), max(lrs))
+    for index, engine in enumerate(engines):
+        train(engine, range(0 if index < 2 else 2, 4), lrs[index % 2], lane=index % 2)
+        assert_same_weights(packed.worker_weights(index % 2), engine)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from copy import deepcopy
+from copy import copy, deepcopy
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.config.validation.rules import list_cuda_graph_obstacles
 from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
 from llama_c4.run import build
@@ -35,7 +36,7 @@ from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress, Update
 from tests.end_to_end.runs import assert_same
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import T, TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, tiny_runtime, weights
 
 PLAN = tiny_plan(total_tokens=320, epoch_tokens=104)  # 21 updates of 4 blocks, the last of each epoch shortened
@@ -284,3 +285,40 @@ def test_auto_uses_no_graph_on_cpu() -> None:
     assert not build.build_exact_runtime(
         compose_config(["model=20m", "runtime=cpu", "runtime.cuda_graph=auto"])
     ).cuda_graph
+
+
+@pytest.mark.parametrize("change", ["forward hook", "step hook", "replaced module"])
+def test_user_code_added_after_capture_is_not_skipped(change: str) -> None:
+    capture, stream = FakeCapture(), TinyStream()
+    engine = sync_engine(partial(GraphedSyncEngine, record=capture))
+
+    def count_replays(updates: range) -> int:
+        before = capture.count
+        for index in updates:
+            engine.accumulate(stream.batch(2 * index, 2), update_at(index, 2))
+            engine.apply(0.01, update_at(index, 2))
+        return capture.count - before
+
+    assert count_replays(range(WARMUP_RUNS + 2)) == 2
+    if change == "forward hook":
+        engine.model.norm.register_forward_hook(lambda *args: None)
+    elif change == "step hook":
+        engine.before_optimizer_step = lambda update: None
+    else:
+        engine.model.norm = copy(engine.model.norm)
+    assert count_replays(range(10, 10 + WARMUP_RUNS + 1)) == (change == "replaced module")  # only after a new capture
+
+
+@pytest.mark.parametrize(
+    ("overrides", "has_obstacle"),
+    [
+        ([], False),
+        (["optim=custom", "optim._target_=torch.optim.NAdam", "optim.lr=0.1"], False),
+        (["optim=soap"], True),
+        (["optim.groups.norm._target_=my_code.Lion"], True),
+        (["+callbacks.norms._target_=my_code.Norms"], True),
+        (["+aux_losses.z._target_=my_code.ZLoss"], True),
+    ],
+)
+def test_user_code_is_an_obstacle_to_graphs(overrides: list[str], has_obstacle: bool) -> None:
+    assert any(list_cuda_graph_obstacles(compose_config(["runtime.cuda_graph=auto", *overrides]))) is has_obstacle

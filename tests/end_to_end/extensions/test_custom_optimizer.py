@@ -1,0 +1,130 @@
+"""Whole runs with custom optimizers and parameter groups."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import llama_c4
+from llama_c4.checkpoint.rebuild_weights import rebuild_weights
+from llama_c4.checkpoint.weights import load_weights
+from llama_c4.commands.main import main
+from llama_c4.commands.train import train_main
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.run.estimate import check_job
+from llama_c4.run.train import run_training
+from llama_c4.runtime.atomic_io import read_json
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.tiny_training import bitwise_equal
+
+pytestmark = pytest.mark.slow
+
+SCHEDULE_FREE = ["optim=schedule_free", "lr_schedule=constant"]
+EVERY_EPOCH = ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1"]
+FULL_BATCH = ["trainer=full_batch", "data.fixed_tokens=128", "training.total_tokens=768", "training.epoch_tokens=256"]
+
+
+def average_weights(engine: dict[str, Any]) -> dict[str, torch.Tensor]:
+    """Compute schedule-free's x from y = (1 − β1) z + β1 x, with β1 = 0.9."""
+    saved = engine["optimizer"]["state_dict"]
+    names = {i: n for g in saved["param_groups"] for i, n in zip(g["params"], g["param_names"], strict=True)}
+    return {names[i]: (engine["model"][names[i]] - 0.1 * state["z"]) / 0.9 for i, state in saved["state"].items()}
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        [*SCHEDULE_FREE, *EVERY_EPOCH],
+        [*SCHEDULE_FREE, *FULL_BATCH],
+        ["optim=soap", "optim.groups.embedding._target_=schedulefree.AdamWScheduleFree"],
+    ],
+    ids=["schedule_free", "full_batch", "two optimizers"],
+)
+def test_stopped_run_resumes_bitwise(overrides: list[str], micro: list[str], tmp_path: Path) -> None:
+    assert train_main([*micro, *overrides, "run.name=reference"]) == 0
+    config, num_stops = compose_config([*micro, *overrides]), 0
+    while run_training(config, stop=StopAt(13 + 6 * num_stops)):
+        num_stops += 1
+    folder, reference = tmp_path / "runs/micro", tmp_path / "runs/reference"
+    assert num_stops >= 2 and records(folder) == records(reference)
+    assert_same(final_parts(folder), final_parts(reference))
+    assert ("lr_schedule=constant" in (folder / "run.log").read_text()) is ("optim=soap" in overrides)  # the warning
+
+
+def test_schedule_free_reports_its_average_and_trains_independently_of_evaluations(
+    micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    overrides, folder = [*micro, *SCHEDULE_FREE, "optim.lr=0.03", "training.total_tokens=1024"], tmp_path / "runs/micro"
+    assert train_main([*overrides, "training.epoch_tokens=1024", "run.name=rare"]) == 0
+    often = [*overrides, "training.epoch_tokens=256", *EVERY_EPOCH, "dynamics.updates=1", "dynamics.norms=1"]
+    assert run_training(compose_config(often), stop=StopAt(16))
+    recovery = torch.load(max((folder / "rescue").glob("*.pt")), weights_only=True)["parts"]["engine"]
+    torch.testing.assert_close(dict(llama_c4.load(folder).model.state_dict()), average_weights(recovery))
+    assert train_main(often) == 0
+
+    engine = final_parts(folder)["engine"]
+    assert_same(engine, final_parts(tmp_path / "runs/rare")["engine"])
+    average = average_weights(engine)
+    assert (average["embedding.weight"] - engine["model"]["embedding.weight"]).abs().max() > 1e-3
+    torch.testing.assert_close(dict(llama_c4.load(folder).model.state_dict()), average)
+    torch.testing.assert_close(load_file(folder / "checkpoints/epoch-0004/model.safetensors"), average)
+    assert bitwise_equal(load_weights(folder / "checkpoints/epoch-0004", training=True).weights, engine["model"])
+    capsys.readouterr()
+    assert main(["evaluate", str(folder)]) == 0
+    assert f"{read_json(folder / 'result.json')['loss']:.4f}" in capsys.readouterr().out
+
+    # Stored updates connect the training weights of two checkpoints.
+    earlier = load_weights(folder / "checkpoints/epoch-0003", training=True).weights["norm.weight"]
+    updates = [load_file(folder / f"updates/update_{n:08d}.safetensors")["norm.weight"].float() for n in (7, 8)]
+    torch.testing.assert_close(earlier + sum(updates), engine["model"]["norm.weight"], rtol=0, atol=3e-4)
+    rebuilt = rebuild_weights(folder, 7, training=True).weights["norm.weight"]
+    torch.testing.assert_close(rebuilt, earlier + updates[0], rtol=0, atol=3e-4)
+    with pytest.raises(CheckpointError, match="evaluation weights after update 7"):
+        rebuild_weights(folder, 7)
+
+
+def test_state_that_becomes_unsavable_late_does_not_cost_the_weights(
+    micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    overrides = [*micro, "optim._target_=tests.optim.classes.KeepsIterator", "optim.at=10", "optim.lr=0.1"]
+    assert train_main([*overrides, "run.name=finished"]) == 0
+    assert "cannot resume" in capsys.readouterr().err
+    assert bitwise_equal(
+        load_weights(tmp_path / "runs/finished").weights, final_parts(tmp_path / "runs/finished")["engine"]["model"]
+    )
+    assert run_training(compose_config(overrides), stop=StopAt(60))
+    assert load_weights(tmp_path / "runs/micro").position.update >= 10
+    with pytest.raises(CheckpointError, match="range_iterator"):
+        run_training(compose_config(overrides), stop=StopAt(None))
+
+
+def test_groups_are_logged_and_sharpness_that_assumes_one_rate_is_omitted(micro: list[str], tmp_path: Path) -> None:
+    dynamics = ["dynamics.sharpness=3", "dynamics.probe_sequences=2", "training.total_tokens=384"]
+    assert train_main([*micro, *dynamics, "optim=sgd", "optim.groups.norm.lr_ratio=3"]) == 0
+    assert "sgd, lr 0.3, weight decay 0: layers.0.attention_norm" in (tmp_path / "runs/micro/run.log").read_text()
+    row = json.loads((tmp_path / "runs/micro/dynamics.jsonl").read_text().splitlines()[-1])
+    assert "sharpness/relative" in row and "sharpness/raw" not in row
+
+
+@pytest.mark.parametrize(
+    ("overrides", "fragment"),
+    [
+        (["optim._target_=tests.optim.classes.HidesMomentum", "optim.lr=0.1"], "resumed run would differ"),
+        (["optim.groups.head.lr_ratio=2"], r"optim\.groups\.head"),
+    ],
+)
+def test_error_comes_at_submission_and_before_the_first_update(
+    overrides: list[str], fragment: str, micro: list[str], tmp_path: Path
+) -> None:
+    config = compose_config([*micro, *overrides])
+    with pytest.raises(ConfigError, match=fragment):
+        check_job(config)
+    with pytest.raises(ConfigError, match=fragment):
+        run_training(config, stop=StopAt(None))
+    assert not list(tmp_path.rglob("metrics.jsonl"))

@@ -1,0 +1,108 @@
+"""Roles of the parameters of built-in and custom models, and the matrix optimizers' use of them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from llama_c4.config.compose import compose_config
+from llama_c4.model.speedrun import Speedrun
+from llama_c4.optim.build import build_optimizer
+from llama_c4.optim.roles import describe_parameters
+from tests.optim.cases import optim_config, step
+from tests.tiny_llama import tiny_llama
+from tests.tiny_packed import packed_llama
+
+
+class Conv1D(nn.Module):
+    """A linear layer that stores its weight transposed, like the class of this name in transformers."""
+
+    def __init__(self, linear: nn.Linear) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(linear.weight.detach().T.contiguous())
+
+
+def build_net(vocab_size: int = 11, width: int = 32, head: str = "untied") -> nn.Module:
+    net = nn.Module()
+    net.config = SimpleNamespace(vocab_size=vocab_size, context_length=6)  # type: ignore[assignment]
+    net.positions = nn.Parameter(torch.zeros(1, 6, 8))
+    net.gate = nn.Parameter(torch.zeros(8))
+    net.tokens = nn.Embedding(width, 8)  # a padded vocabulary
+    if head != "functional":
+        net.out = nn.Linear(8, width, bias=False)  # registered before the blocks
+    if head == "tied":
+        net.out.weight = net.tokens.weight
+    net.blocks = nn.Sequential(nn.LayerNorm(8), nn.Linear(8, 32), nn.Linear(32, 8, bias=False), nn.Conv1d(8, 8, 3))
+    net.blocks[3].bias.requires_grad_(False)
+    return net
+
+
+def find_roles(model: nn.Module) -> dict[str, str]:
+    return {info.name: info.role for info in describe_parameters(model)}
+
+
+@pytest.mark.parametrize("head", ["untied", "tied", "functional"])
+@pytest.mark.parametrize(("vocab_size", "width"), [(11, 11), (11, 16), (32, 32)], ids=["plain", "padded", "as the MLP"])
+def test_roles_of_a_custom_model(vocab_size: int, width: int, head: str) -> None:
+    assert find_roles(build_net(vocab_size, width, head)) == {
+        "positions": "embedding",
+        "gate": "scalar",
+        "tokens.weight": "embedding",
+        **({"out.weight": "head"} if head == "untied" else {}),
+        "blocks.0.weight": "norm",
+        "blocks.0.bias": "norm",
+        "blocks.1.weight": "matrix",
+        "blocks.1.bias": "scalar",
+        "blocks.2.weight": "matrix",
+        "blocks.3.weight": "scalar",
+    }
+
+
+def test_roles_of_the_built_in_models() -> None:
+    for name, role in find_roles(tiny_llama()).items():
+        assert role == ("embedding" if name == "embedding.weight" else "norm" if "norm" in name else "matrix")
+    assert find_roles(packed_llama(2, seed=0)) == find_roles(tiny_llama())
+    speedrun = Speedrun(compose_config(["model=speedrun"]).model, attention="reference", loss="plain", device="meta")
+    assert {name: role for name, role in find_roles(speedrun).items() if role != "scalar"} == {
+        **dict.fromkeys(["qk_bank", "vo_bank", "mlp_bank"], "matrix"),
+        **dict.fromkeys(["lm_head", "value_embeds"], "embedding"),
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_tied", [True, False])
+def test_roles_of_gpt2(is_tied: bool) -> None:
+    transformers = pytest.importorskip("transformers")
+    shape = {"vocab_size": 64, "n_positions": 8, "n_embd": 16, "n_layer": 1, "n_head": 2}
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape, tie_word_embeddings=is_tied))
+    roles = {name.split(".")[-2]: role for name, role in find_roles(model).items() if name.endswith("weight")}
+    assert roles == {
+        **dict.fromkeys(["wte", "wpe"], "embedding"),
+        **dict.fromkeys(["ln_1", "ln_2", "ln_f"], "norm"),
+        **dict.fromkeys(["c_attn", "c_proj", "c_fc"], "matrix"),
+        **({} if is_tied else {"lm_head": "head"}),
+    }
+    groups = build_optimizer(optim_config("normuon"), model, kernel="auto").param_groups
+    assert [group["param_names"] for group in groups if group["lr_ratio"] == 2] == [
+        ["transformer.h.0.mlp.c_proj.weight"]
+    ]
+
+
+@pytest.mark.parametrize("name", ["muon", "normuon", "anvil"])
+def test_transposed_matrices_get_the_updates_of_linear_layers(name: str) -> None:
+    optim = optim_config(name, "optim.adjust_lr=original", "optim.down_lr_ratio=2")
+    linear, transposed = build_net().double(), build_net().double()
+    for index in (1, 2):
+        transposed.blocks[index] = Conv1D(linear.blocks[index])
+    step(build_optimizer(optim, linear, kernel="auto"), linear, 0)
+    optimizer = build_optimizer(optim, transposed, kernel="auto")
+    for index in (1, 2):
+        transposed.blocks[index].weight.grad = linear.blocks[index].weight.grad.T.contiguous()
+    for group in optimizer.param_groups:
+        group["lr"] = 0.01
+    optimizer.step()
+    for index in (1, 2):
+        torch.testing.assert_close(transposed.blocks[index].weight.T, linear.blocks[index].weight, rtol=0, atol=1e-13)
