@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from pathlib import Path
 
 from llama_c4.checkpoint.header import Position
 from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.code_version import PACKAGE_DIR
+from llama_c4.runtime.user_code.record import VERSIONS_FILE
 
 FINAL_FILE = "final.pt"
 RECOVERY_FOLDER = "rescue"
@@ -52,6 +55,18 @@ def find_run_folder(path: Path) -> Path | None:
     return next(
         (folder for folder in candidates if (folder / CONFIG_FILE).is_file() and (folder / STATUS_FILE).is_file()), None
     )
+
+
+def find_enclosing_run(file: Path) -> Path | None:
+    """Return the run folder or export that contains a file, directly or through a link, or None."""
+    markers = (CONFIG_FILE, VERSIONS_FILE, STATUS_FILE, FINAL_FILE, WEIGHTS_FILE, "result.json")
+    installations = (Path(sys.prefix), Path(sys.base_prefix), PACKAGE_DIR)
+    for location in (file.absolute(), file.resolve()):
+        for folder in () if any(map(location.is_relative_to, installations)) else location.parents:
+            names = {name for name in markers if os.access(folder / name, os.F_OK)}
+            if VERSIONS_FILE in names or (CONFIG_FILE in names and len(names) > 1):
+                return folder
+    return None
 
 
 def find_standalone_weights(path: Path) -> Path | None:

@@ -143,6 +143,7 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     Raises:
         ConfigError: A launcher setting is invalid or given without a launcher.
     """
+    from llama_c4.checkpoint.paths import find_enclosing_run
     from llama_c4.launch.settings.command_launcher import LAUNCHER_HINT, select_work_launcher, split_launcher_overrides
 
     if args.jobs is not None and args.jobs < 1:
@@ -151,6 +152,11 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     args.on, launch_config = select_work_launcher(launcher_overrides, args.on) if launcher_overrides else (None, None)
     if launch_config is None and args.jobs is not None:
         raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {LAUNCHER_HINT}.")
+    if launch_config is not None and not args.trust_code and (folder := find_enclosing_run(Path("module.py"))):
+        raise ConfigError(  # `python -m` starts each job, and prefers the modules in the working directory
+            f"{folder}: jobs would import Python files from this run folder. Start from another directory, or add "
+            "--trust-code."
+        )
     return launch_config, other_overrides
 
 

@@ -20,15 +20,17 @@ from typing import Any, cast
 
 from torch import nn
 
-from llama_c4.checkpoint.paths import CONFIG_FILE, FINAL_FILE, STATUS_FILE, WEIGHTS_FILE, find_config_folder
-from llama_c4.checkpoint.run_folder import RESULT_FILE
+from llama_c4.checkpoint.paths import (
+    STATUS_FILE,
+    find_config_folder,
+    find_enclosing_run,
+)
 from llama_c4.config.custom_model import bind_model
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.instantiate import TARGET_KEY, BoundTarget, import_target
+from llama_c4.config.instantiate import TARGET_KEY, BoundTarget, _Partial, import_target
 from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.log import get_logger
 from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes
-from llama_c4.runtime.code_version import PACKAGE_DIR
 from llama_c4.runtime.process_state import remove_if_present, undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.modules import Module, find_modules
@@ -42,6 +44,7 @@ from llama_c4.runtime.user_code.record import (
     read_versions,
 )
 from llama_c4.runtime.user_code.recorded_import import register_recorded_package
+from llama_c4.runtime.user_code.running_source import read_module_file
 from llama_c4.runtime.user_code.snapshot import list_section_targets, take_section_snapshots
 from llama_c4.runtime.user_code.syntax import hash_source, parse_source, resolve_import, walk_scope
 
@@ -49,7 +52,6 @@ logger = get_logger(__name__)
 
 CODE_CHANGE_KEY = "run.code_change"
 _TRUST = "--trust-code (in Python, trust_code=True)"
-_RUN_FILES = (STATUS_FILE, RESULT_FILE, FINAL_FILE, WEIGHTS_FILE)
 _LOADS_CODE = re.compile(r"\$\{|trust_remote_code|auto_map|_implementation\w*': '[^']*/")
 """Matches arguments that a constructor may turn into code: OmegaConf resolvers, and transformers' code on the Hub."""
 
@@ -104,14 +106,15 @@ def resolve_stored_model(
 def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Versions) -> CustomModelConfig:
     """Point the model's targets to the last recorded copy of their code."""
     targets = dict(list_section_targets("model", model))
-    recorded = {key: versions[key][-1] for key in targets if key in versions and versions[key][-1].files}
+    latest = {key: history[-1] for key, history in versions.items()}
+    recorded = {key: version for key, version in latest.items() if version.files and version.target == targets.get(key)}
     with suppress(ConfigError):  # identical files of the user are better, because data files may be next to them
         current = take_section_snapshots("model", model)
         files = [module.file for path in targets.values() for module in find_modules(path) if module.file]
         is_same = all(key in current and current[key].digest == version.digest for key, version in recorded.items())
         if is_same and not any(map(find_enclosing_run, files)):
             return model
-    sources = {}
+    sources: dict[str, tuple[Path, bytes]] = {}
     for version in recorded.values():
         copy, root = read_copy(folder, version).sources, get_copy_folder(folder, version)
         if invalid := [name for name, digest in version.files.items() if hash_source(copy.get(name, b"?")) != digest]:
@@ -133,17 +136,6 @@ def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Version
 
 
 # --- without trust_code -----------------------------------------------------------------------------------------------
-
-
-def find_enclosing_run(file: Path) -> Path | None:
-    """Return the run folder or export that contains a file, directly or through a link, or None."""
-    installations = (Path(sys.prefix), Path(sys.base_prefix), PACKAGE_DIR)
-    for location in (file.absolute(), file.resolve()):
-        for folder in () if any(map(location.is_relative_to, installations)) else location.parents:
-            names = {name for name in (CONFIG_FILE, VERSIONS_FILE, *_RUN_FILES) if os.access(folder / name, os.F_OK)}
-            if VERSIONS_FILE in names or (CONFIG_FILE in names and len(names) > 1):
-                return folder
-    return None
 
 
 class _RunFolderGuard:
@@ -204,7 +196,7 @@ def _may_define_class(module: Module, name: str, depth: int = 8) -> bool:
     """Check from its source that a module provides a class, so that a stored name cannot start one of your scripts."""
     if module.name in sys.modules or module.folders is not None:
         return not module.is_standard
-    tree = parse_source(module.file.read_bytes()) if module.file and depth else None
+    tree = parse_source(read_module_file(module.file)) if module.file and depth else None
     for node in walk_scope(() if tree is None else tree.body):
         if isinstance(node, ast.ClassDef) and node.name == name:
             return True
@@ -217,7 +209,7 @@ def _may_define_class(module: Module, name: str, depth: int = 8) -> bool:
 
 
 def _list_bound_targets(value: Any) -> Iterator[BoundTarget]:
-    value = getattr(value, "target", None) if type(value).__name__ == "_Partial" else value
+    value = value.target if isinstance(value, _Partial) else value
     if isinstance(value, BoundTarget):
         yield value
         value = [value.positional, value.arguments]

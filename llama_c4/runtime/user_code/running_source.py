@@ -14,6 +14,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
+from zipimport import zipimporter
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
@@ -36,7 +37,7 @@ def read_running_source(name: str, file: Path) -> bytes:
     known_spec, known_source = _imported.get(file, (None, b""))
     is_known = spec is not None and spec is known_spec
     try:
-        source = file.read_bytes()
+        source = read_module_file(file)
     except OSError as error:
         if is_known:
             return known_source
@@ -55,6 +56,14 @@ def read_running_source(name: str, file: Path) -> bytes:
         )
     _imported[file] = spec, source
     return source
+
+
+def read_module_file(file: Path) -> bytes:
+    """Read a module's file, which may be inside a zip archive on `sys.path`."""
+    try:
+        return file.read_bytes()
+    except NotADirectoryError:
+        return zipimporter(str(file.parent)).get_data(str(file))
 
 
 @cache  # warn once per edit instead of once per job

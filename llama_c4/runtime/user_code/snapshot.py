@@ -70,7 +70,11 @@ class Snapshot:
 def list_targets(config: RunConfig) -> Iterator[tuple[str, str, bool]]:
     """Yield the dotted key and import path of each target of a run, and whether it affects training."""
     sections: dict[str, Any] = {name: getattr(config, name) for name in ("model", "optim", "lr_schedule", "data")}
-    named = {"optim.groups": config.optim.groups, "aux_losses": config.aux_losses, "callbacks": config.callbacks}
+    named: dict[str, Mapping[str, Any]] = {
+        "optim.groups": config.optim.groups,
+        "aux_losses": config.aux_losses,
+        "callbacks": config.callbacks,
+    }
     sections |= {f"{key}.{name}": entry for key, entries in named.items() for name, entry in entries.items()}
     for key, section in sections.items():
         yield from ((*pair, getattr(section, "affects_training", True)) for pair in list_section_targets(key, section))

@@ -66,7 +66,7 @@ def _normalize(node: ast.AST, value: Any) -> Any:
     parts: list[Any] = []
     for part in value:
         if isinstance(part, ast.Constant) and parts and isinstance(parts[-1], str):
-            parts[-1] += part.value
+            parts[-1] += str(part.value)
         else:
             parts.append(part.value if isinstance(part, ast.Constant) else part)
     return [part for part in parts if part != ""]

@@ -67,7 +67,7 @@ def test_cache_check_compares_settings_without_importing_the_class(tmp_path: Pat
 def test_invalid_class_leaves_no_files(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"TokenCache.*Corpus.*Numbers"):
         prepare_cache(corpus(tmp_path / "cache", class_path=f"{__name__}.TokenCache"))
-    with pytest.raises(ConfigError, match=r"data\.init_args\.documents=many.*int"):
+    with pytest.raises(ConfigError, match=r"data\.documents=many.*int"):
         prepare_cache(corpus(tmp_path / "cache", init_args={"documents": "many"}))
     assert not list(tmp_path.iterdir())
 

@@ -10,6 +10,7 @@ from importlib import metadata
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from zipfile import ZipFile
 
 import pytest
 
@@ -57,6 +58,14 @@ def test_imports_are_followed_without_running_them(project: Project) -> None:
     project.write("lazy.py", "x = 1")
     assert taken.list_changes(snapshot("lab.net.Model")) == ["lazy.py"]
     assert take_snapshot("absent.Model") is None
+
+
+def test_modules_in_a_zip_archive_are_read(project: Project) -> None:
+    with ZipFile(project.path / "bundle.zip", "w") as archive:
+        archive.writestr("zipped/__init__.py", "")
+        archive.writestr("zipped/net.py", "x = 1")
+    sys.path.append(str(project.path / "bundle.zip"))
+    assert snapshot("zipped.net.Model").sources == {"zipped/__init__.py": b"", "zipped/net.py": b"x = 1"}
 
 
 def test_torch_classes_have_a_version_but_no_digest() -> None:

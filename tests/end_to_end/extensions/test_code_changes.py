@@ -1,0 +1,189 @@
+"""An edit of user code is noticed by every command that would otherwise reuse or pool the old results."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+import llama_c4
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import ConfigError
+from llama_c4.launch.stored_jobs import load_job
+from llama_c4.run.train import run_training
+from tests.end_to_end.extensions.lab import Lab, open_lab
+from tests.end_to_end.runs import StopAt
+
+pytestmark = pytest.mark.slow
+
+RUN = Path("outputs/a")
+ACCEPT, RESTART = "run.code_change=accept", "run.code_change=restart"
+
+
+@pytest.fixture
+def lab(tmp_path: Path, micro_cache: Path, request: pytest.FixtureRequest) -> Iterator[Lab]:
+    with open_lab(tmp_path, micro_cache, request) as opened:
+        yield opened
+
+
+def interrupt(lab: Lab, *overrides: str) -> None:
+    assert run_training(compose_config([*lab.base, "run.name=a", *overrides]), stop=StopAt(2)) == 75
+    assert list(RUN.glob("rescue/*.pt"))
+
+
+def read_loss(folder: Path) -> float:
+    return float(json.loads((folder / "result.json").read_text())["loss"])
+
+
+def count_seeds(lab: Lab, *flags: str) -> list[int]:
+    return [recipe["seeds"] for recipe in json.loads(lab.run("compare", "outputs", "--json", *flags))["recipes"]]
+
+
+def test_a_sweep_does_not_pool_an_edited_optimizer_with_the_old_one(lab: Lab) -> None:
+    sweep = ["-m", "optim._target_=lab_optim.Plain"]
+    lab.train(*sweep, "runtime.seed=1,2")
+    lab.edit("lab_optim.py", "1.0", "9.0")
+    lab.train(*sweep, "runtime.seed=4,3,2,1", code=2)
+    assert all(text in lab.output for text in ("lab_optim.py", ACCEPT, RESTART))
+    assert len(list(Path("outputs").glob("*/config.yaml"))) == 2
+    lab.train(*sweep, "runtime.seed=3,4")
+    assert count_seeds(lab) == [2, 2] and "code=" in lab.output and "lab_optim.py" in lab.output
+    assert count_seeds(lab, "--pool-code") == [4]
+    assert len({row["optim._code_"] for row in llama_c4.recipes("outputs")}) == 2
+    assert [row["seeds"] for row in llama_c4.recipes("outputs", pool_code=True)] == [4]
+    assert "optim._code_" in lab.run("card", "outputs") and "code=" in lab.run("runs")
+    lab.run("trial", "outputs", "outputs", code=2)
+    assert "code=" in lab.output
+
+    lab.train(*sweep, "runtime.seed=1", ACCEPT)  # one run's acceptance covers the others with the same code
+    assert count_seeds(lab) == [4]
+    old_loss = read_loss(run := next(Path("outputs").glob("*-s2-*")))
+    lab.train(*sweep, "runtime.seed=1,2", RESTART)
+    assert read_loss(run) != old_loss == read_loss(run.with_name(f"{run.name}.old-1"))
+    assert len(list(Path("outputs").glob("*.old-*"))) == 1
+
+
+def test_resuming_needs_an_edit_to_be_accepted_once(lab: Lab) -> None:
+    interrupt(lab)
+    lab.edit("lab_scale.py", "SCALE = 1.0", "SCALE = 2 / 2")
+    lab.train("run.name=a", code=2)
+    assert "lab_scale.py" in lab.output
+    lab.run("train", "--resume", str(RUN), code=2)
+    lab.train("run.name=a", ACCEPT)
+    first, accepted, resumed = map(json.loads, (RUN / "lineage.jsonl").read_text().splitlines())
+    assert first["user_code"] != accepted["user_code"] == resumed["user_code"] and resumed["update"] > 0
+    assert {path.read_text() for path in RUN.glob("code/*/lab_scale.py")} == {"SCALE = 1.0\n", "SCALE = 2 / 2\n"}
+    lab.edit("lab_scale.py", "2 / 2", "2/2  # a comment")
+    lab.train("run.name=a", "run.on_finished=skip")
+    lab.edit("lab_scale.py", "2/2", "3.0")
+    for command in (["train", "--resume"], ["evaluate"], ["analyse"]):  # the stored `accept` does not cover this edit
+        lab.run(*command, str(RUN), code=2)
+        assert "lab_scale.py" in lab.output
+    lab.run("evaluate", str(RUN), ACCEPT)
+    lab.run("evaluate", str(RUN))
+
+
+def test_a_run_that_crashed_without_output_starts_with_the_new_code(lab: Lab) -> None:
+    lab.write("lab_loss.py", "class Loss:\n    def __call__(self, logits):\n        return logits.sum(-1) * BUG\n")
+    with pytest.raises(NameError):
+        lab.train("run.name=a", "+aux_losses.x._target_=lab_loss.Loss")
+    assert (RUN / "code").is_dir()
+    lab.edit("lab_loss.py", "BUG", "0")
+    lab.train("run.name=a", "+aux_losses.x._target_=lab_loss.Loss")
+    assert ["BUG" in path.read_text() for path in RUN.glob("code/*/lab_loss.py")] == [False]
+
+
+def test_a_run_without_a_record_resumes(lab: Lab) -> None:
+    interrupt(lab)
+    shutil.rmtree(RUN / "code")
+    lab.train("run.name=a")
+    assert json.loads((RUN / "lineage.jsonl").read_text().splitlines()[-1])["update"] > 0
+
+
+def test_observers_and_library_upgrades_are_recorded_without_blocking(lab: Lab) -> None:
+    lab.write("lab_watch.py", "class Watch:\n    def on_train_end(self, run):\n        run.log({'x': 1})\n")
+    overrides = ["+callbacks.w._target_=lab_watch.Watch", "optim._target_=torch.optim.Adagrad"]
+    interrupt(lab, *overrides)
+    record = json.loads((path := RUN / "code/versions.json").read_text())
+    record["optim"][0]["libraries"]["torch"] = "2.0.1"
+    path.write_text(json.dumps(record))
+    lab.edit("lab_watch.py", "1", "2")
+    lab.train("run.name=a", *overrides)
+    assert "torch 2.0.1" in lab.output and len(json.loads(path.read_text())["callbacks.w"]) == 2
+    lab.train("run.name=b", "runtime.seed=1", overrides[1])
+    assert count_seeds(lab) == [2] and "2.0.1" in lab.output
+
+
+def test_a_queued_job_rejects_code_that_was_edited_after_submission(lab: Lab) -> None:
+    sweep = ["-m", "hydra/launcher=debug", "runtime.seed=1"]
+    lab.train(*sweep)
+    (config_file,) = Path("outputs").glob("sweeps/*/stages/sweep/configs/000.yaml")
+    assert load_job(config_file).config.runtime.seed == 1
+    old_loss = read_loss(run := next(Path("outputs").glob("net-*")))
+    lab.edit("lab_scale.py", "1.0", "0.5")
+    with pytest.raises(ConfigError, match=r"lab_model\.Net"):
+        load_job(config_file)
+    lab.train(*sweep, code=2)
+    lab.train(*sweep, RESTART)
+    assert read_loss(run) != old_loss
+
+
+def test_a_search_uses_typed_keys_and_notices_an_edit(lab: Lab) -> None:
+    pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
+    search = ["-m", "hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "model.width=range(4,40)"]
+    lab.train(*search)
+    assert all("model.width" in row for row in llama_c4.recipes("outputs"))
+    lab.edit("lab_scale.py", "1.0", "0.5")
+    lab.train(*search, code=2)
+    assert "lab_scale.py" in lab.output
+
+
+def test_a_campaign_uses_typed_keys_and_ranks_only_one_version(lab: Lab) -> None:
+    first = {"axes": {"model.width": [4, 8]}, "promote": {"top": 1, "ties": ["model.width"]}}
+    stages = {"first": first, "second": {"seeds": [1]}}
+    lab.write("plan.yaml", yaml.safe_dump({"name": "c", "overrides": lab.base, "seeds": [0], "stages": stages}))
+    command = ["campaign", "plan.yaml", "hydra/launcher=debug"]
+    lab.run(*command)
+    (candidates := json.loads(Path("outputs/campaigns/c/stages/first/candidates.json").read_text())["runs"]).sort(
+        key=str
+    )
+    assert [run["ties"] for run in candidates] == [{"model.width": 4}, {"model.width": 8}]
+    lab.edit("lab_scale.py", "1.0", "2 / 2")
+    lab.run(*command, code=2)
+    lab.run("resume", "outputs/campaigns/c", code=2)
+    assert "lab_scale.py" in lab.output
+    lab.run("resume", "outputs/campaigns/c", ACCEPT)
+    lab.run(*command)
+    lab.run("collect", "outputs/campaigns/c")
+
+
+def test_studies_take_and_show_the_keys_that_users_type(lab: Lab) -> None:
+    lab.train("-m", "model.width=4,8,16", "+optim.groups.head.lr_ratio=0.5", "widen=1")
+    result = json.loads(lab.run("response", "outputs", "--over", "model.width", "--json"))
+    assert "init_args" not in json.dumps(result["warnings"]) and "model.width" in lab.output
+    assert "model.width=" in lab.run("card", "outputs") and "init_args" not in lab.output
+    lab.train("model.width=8", "+optim.groups.head.lr_ratio=0.25")
+    assert "head.lr_ratio=0.25" in lab.run("compare", "outputs") and "num_parameters" not in lab.output
+
+
+def test_an_edited_data_class_neither_reuses_nor_extends_its_cache(lab: Lab) -> None:
+    texts = "[' '.join(str(n * w * 7919 % 9973) for w in range(30)) for n in range(40)]"
+    lab.write("lab_data.py", f"class Texts:\n    def texts(self, split):\n        return {texts}\n")
+    lab.base = [text for text in lab.base if not text.startswith(("data", "model.vocab_size"))]
+    lab.base += ["data._target_=lab_data.Texts", "data.cache_dir=cache", "model.vocab_size=270"]
+    lab.base += ["data.prepare_processes=1", "data.shard_tokens=512", "evaluation.samples=0"]
+    lab.run("prepare", *lab.base)
+    lab.edit("lab_data.py", "7919", "(7918 + 1)")
+    for command in ("prepare", "train"):
+        lab.run(command, *lab.base, code=2)
+        assert "lab_data.py" in lab.output
+    lab.run("prepare", *lab.base, ACCEPT)
+    lab.run("prepare", *lab.base)
+    Path("lab_data.py").unlink()
+    lab.forget()
+    lab.train("run.name=a")
+    assert "7918" in next(RUN.glob("code/*/lab_data.py")).read_text()
