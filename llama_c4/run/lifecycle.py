@@ -34,6 +34,7 @@ from llama_c4.run.build import (
 from llama_c4.run.extensions import CALLBACKS_COMPONENT, build_callback_runner
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
+from llama_c4.run.optimizer_checks import describe_optimizer
 from llama_c4.run.probes import SharedContext, Trainable, build_probes
 from llama_c4.run.samples import write_samples
 from llama_c4.run.startup_summary import describe_run
@@ -268,7 +269,8 @@ class Run:
                 "non_embedding_parameters": num_non_embedding_parameters(self.config.model),
             }
         )
-        for message in describe_run(self.config, self.shared, self.folder.path):
+        summary = describe_run(self.config, self.shared, self.folder.path)
+        for message in (*summary, *describe_optimizer(self.config, self.engine, self.plan)):
             self.logger.message(message)
 
     def finish(self) -> int:
