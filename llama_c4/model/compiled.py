@@ -26,8 +26,7 @@ _compiled_methods = WeakKeyDictionary[type, list[FunctionType]]()
 def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) -> LossFunction:
     """Return the model's summed loss function, compiled for one input shape.
 
-    torch.compile does not notice hooks that are added or removed after compilation, so a call runs eagerly if the model
-    has hooks at that moment. Replaced modules and patched methods cause a recompilation.
+    Each call runs eagerly unless `can_run_compiled` holds.
 
     Args:
         model: Must have a method `loss_sum(tokens, targets)`.
@@ -46,10 +45,9 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
     log_once = cache(logger.info)
 
     def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
-        if has_hooks(model):
+        if not can_run_compiled(model):
             log_once("runtime.compile: forward passes run in eager mode while the model has hooks")
             return eager_loss(tokens, targets)
-        _discard_graphs_of_patched_classes(model)
         if (
             isinstance(model, LinearHeadModel)
             and model.can_fuse_head()
@@ -61,13 +59,20 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
     return loss_sum
 
 
-def _discard_graphs_of_patched_classes(model: nn.Module) -> None:
-    """Clear Dynamo's cache if a method of a module class has changed. Dynamo notices only changes to instances."""
+def can_run_compiled(model: nn.Module) -> bool:
+    """Check that a model has no hooks, and discard outdated graphs. Call it before each compiled forward pass.
+
+    torch.compile recompiles after changes to module instances, but notices neither hooks that are added or removed
+    after compilation nor methods that are patched on a class.
+    """
+    if has_hooks(model):
+        return False
     classes = {base for cls in set(map(type, model.modules())) for base in cls.__mro__} - {nn.Module, object}
     methods = {cls: [value for value in vars(cls).values() if isinstance(value, FunctionType)] for cls in classes}
     if any(_compiled_methods.setdefault(cls, current) != current for cls, current in methods.items()):
         torch.compiler.reset()
         _compiled_methods.update(methods)
+    return True
 
 
 def _compile_fused_head_loss(model: LinearHeadModel, *, shape: tuple[int, ...], mode: str, fast: bool) -> LossFunction:

@@ -179,6 +179,8 @@ class Llama(LinearHeadModel):
 
     @property
     def output_head(self) -> Tensor:
+        if not hasattr(self.embedding, "weight"):
+            raise TypeError("model.embedding must have an attribute `weight` [V, C], which is also the output head")
         return self.embedding.weight
 
     def hidden(self, tokens: Tensor) -> Tensor:

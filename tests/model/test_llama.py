@@ -147,6 +147,13 @@ def test_sequence_longer_than_the_context_is_rejected() -> None:
         tiny_llama()(tokens(1, 5))
 
 
+def test_embedding_without_a_weight_for_the_tied_head_is_rejected() -> None:
+    model = tiny_llama()
+    model.embedding = torch.nn.Sequential(model.embedding)
+    with pytest.raises(TypeError, match=r"model\.embedding .*weight"):
+        model(tokens(1, 4))
+
+
 def test_small_updates_move_norm_scales() -> None:
     model = built()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, weight_decay=0.0)
