@@ -95,7 +95,7 @@ def _copy_checkpoint(stored: StoredWeights, source: BinaryIO, folder: Path) -> N
     if step_dir.exists():
         return
     (step_dir / "resume_state").mkdir(parents=True)
-    weights = {name: tensor.contiguous() for name, tensor in stored.weights.items()}
+    weights = {name: tensor.contiguous().clone() for name, tensor in stored.weights.items()}  # unties shared weights
     (step_dir / WEIGHTS_FILE).write_bytes(save(weights, metadata={"format": "pt"}))
     with (step_dir / "resume_state" / "state.pt").open("wb") as copy:
         shutil.copyfileobj(source, copy)

@@ -22,8 +22,11 @@ from llama_c4.runtime.user_code.syntax import hash_source
 
 logger = get_logger(__name__)
 
-_imported: dict[Path, tuple[object, bytes]] = {}
-"""File → the spec of the module that was imported from it, and its source. Reloading a module replaces its spec."""
+_imported: dict[Path, tuple[object, bytes, list[CodeType]]] = {}
+"""File → the spec of the module that was imported from it, its source, and the code of its functions.
+
+`importlib.reload` replaces the spec. IPython's autoreload may keep it, and replace only the code of edited functions.
+"""
 
 
 def read_running_source(name: str, file: Path) -> bytes:
@@ -34,7 +37,7 @@ def read_running_source(name: str, file: Path) -> bytes:
     """
     module = sys.modules.get(name)
     spec = getattr(module, "__spec__", None)
-    known_spec, known_source = _imported.get(file, (None, b""))
+    known_spec, known_source, known_code = _imported.get(file, (None, b"", []))
     is_known = spec is not None and spec is known_spec
     try:
         source = read_module_file(file)
@@ -42,20 +45,29 @@ def read_running_source(name: str, file: Path) -> bytes:
         if is_known:
             return known_source
         raise ConfigError(f"{file} cannot be read ({error.strerror}), so it cannot be recorded. Restore it.") from error
-    if module is None or (is_known and hash_source(source) == hash_source(known_source)):
+    if module is None:
         return source
-    if is_known and has_same_functions(vars(module).values(), file, known_source):  # IPython can patch them in place
+    definitions = [value for value in vars(module).values() if _is_defined_in(value, name)]
+    code = list(list_function_code(definitions))
+    if is_known and hash_source(source) == hash_source(known_source):
+        _imported[file] = spec, source, code
+        return source
+    if is_known and code == known_code:
         _warn_about_edit(file, name, hash_source(source))
         return known_source
     is_plain = type(getattr(spec, "loader", None)) is SourceFileLoader  # an import hook may rewrite the code
-    is_current = has_same_functions(vars(module).values(), file, source) if is_plain else True
+    is_current = has_same_functions(definitions, file, source) if is_plain else True
     if not is_current or (is_plain and not is_known and _has_other_bytecode(module, file, source)):
         raise ConfigError(
             f"{file} was edited after this process imported it, so the code that would run cannot be recorded. Call "
             f"importlib.reload({name}), or restart Python."
         )
-    _imported[file] = spec, source
+    _imported[file] = spec, source, code
     return source
+
+
+def _is_defined_in(value: Any, module_name: str) -> bool:
+    return issubclass(type(value), type | FunctionType) and value.__module__ == module_name
 
 
 def read_module_file(file: Path) -> bytes:

@@ -20,7 +20,18 @@ from llama_c4.runtime.stop_signals import StopRequest
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import assert_same, final_parts
 
-NAMES = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
+NAMES = [
+    "Callback",
+    "TrainingContext",
+    "TrainingError",
+    "UserError",
+    "compose",
+    "load",
+    "prepare",
+    "recipes",
+    "train",
+    "trial",
+]
 """The public API. Names may be added but never removed."""
 
 

@@ -97,6 +97,15 @@ def test_an_imported_module_is_described_as_imported_until_it_is_reloaded(projec
     assert snapshot("live.Model").sources == {"live.py": b"SCALE = 2"}
 
 
+def test_a_function_that_autoreload_has_patched_counts_as_reloaded(project: Project) -> None:
+    project.write("live.py", "def f():\n    return 1")
+    module, patched = importlib.import_module("live"), dict[str, Any]()
+    snapshot("live.f")
+    exec(project.write("live.py", "def f():\n    return 2").read_text(), patched)
+    module.f.__code__ = patched["f"].__code__
+    assert snapshot("live.f").sources["live.py"].endswith(b"2")
+
+
 @pytest.mark.parametrize("source", ["SCALE = 1", "class Model:\n    def f(self):\n        return 1"])
 def test_an_edit_between_import_and_first_snapshot_is_an_error(
     project: Project, source: str, monkeypatch: pytest.MonkeyPatch
