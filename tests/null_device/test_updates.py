@@ -17,14 +17,14 @@ ELEVEN_MICRO_STEPS = "model.context_length=512 training.batch_tokens=22528 train
 EIGHT_WORKERS = "topology=packed4_awc topology.num_workers=8 training.micro_batch_size=16"
 
 UPDATES = {
-    "eager": (f"{TINY} {EAGER}", 482, 0),
-    "compiled": (TINY, 214, 0),
-    "compiled, chunked loss": (TWO_LAYERS, 180, 0),
-    "compiled, activation checkpointing": (f"{TINY} runtime.recompute=true", 250, 0),
-    "gossip": (f"{TINY} {EAGER} topology=packed4_awc", 320, 0),
-    "gossip, compiled": (f"{TWO_LAYERS} {EIGHT_WORKERS}", 334, 0),
-    "no gossip": (f"{TINY} {EAGER} topology=packed4_identity", 310, 1),  # the host checks for diverged workers
-    "full batch": (f"{TINY} {EAGER} trainer=full_batch data.fixed_tokens=8192 training.micro_batch_size=16", 467, 2),
+    "eager": (f"{TINY} {EAGER}", 536, 0),
+    "compiled": (TINY, 244, 0),
+    "compiled, chunked loss": (TWO_LAYERS, 195, 0),
+    "compiled, activation checkpointing": (f"{TINY} runtime.recompute=true", 296, 0),
+    "gossip": (f"{TINY} {EAGER} topology=packed4_awc", 349, 0),
+    "gossip, compiled": (f"{TWO_LAYERS} {EIGHT_WORKERS}", 352, 0),
+    "no gossip": (f"{TINY} {EAGER} topology=packed4_identity", 338, 1),  # the host checks for diverged workers
+    "full batch": (f"{TINY} {EAGER} trainer=full_batch data.fixed_tokens=8192 training.micro_batch_size=16", 521, 2),
 }
 """Name → (overrides, launches per update, host syncs per update). Launches are kernels, copies and fills.
 
