@@ -20,8 +20,8 @@ from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.instantiate import bind_target, import_target, translate_user_errors
 from llama_c4.config.schema import CustomClass
 from llama_c4.data.batch import IGNORE_INDEX
+from llama_c4.model.compiled import can_run_compiled
 from llama_c4.model.custom import unwrap_model
-from llama_c4.model.hooks import has_hooks
 from llama_c4.model.ops.cross_entropy import cross_entropy_from_logits
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 from llama_c4.trainer.callback import Callback, TrainingContext
@@ -108,7 +108,7 @@ class AuxLosses(Callback):
         """Return a scalar with the value of the summed cross-entropy and the gradient of the whole objective."""
         inputs = {"targets": targets, "tokens": tokens, "model": unwrap_model(self._model), "step": self._step}
         if self._needs_logits:
-            logits = (self._model if has_hooks(self._model) else self._compiled_model)(tokens)  # see `compile_loss`
+            logits = (self._compiled_model if can_run_compiled(self._model) else self._model)(tokens)
             inputs["logits"] = logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
             total = cross_entropy_from_logits(logits, targets).sum()
         else:
