@@ -36,6 +36,10 @@ SHORTCUTS = {
         "python train.py experiment=speedrun_tiny training.total_tokens=8192 training.epoch_tokens=4096 "
         "evaluation.subset_blocks=4 evaluation.full_at_end=false"
     ),
+    r"(model._target_=my_model.Transformer .*)training.total_tokens=.*": (
+        r"\1 model.num_layers=1 model.width=32 model.mlp_width=64 training.total_tokens=2048 training.epoch_tokens=2048 "
+        "evaluation.full_at_end=false evaluation.subset_blocks=8"
+    ),
     r"total_tokens=131072 training.epoch_tokens=65536": f"total_tokens=16384 training.epoch_tokens=8192 {SHORT}",
     r'^recipe="experiment=demo': f'recipe="experiment=demo {SMALL} lr_schedule.warmup_steps=1',
     # This run finishes before the timeout. test_walkthrough.py tests the kill.
@@ -85,7 +89,7 @@ def checkout(tmp_path: Path, demo_cache: Path) -> Path:
     """A copy of the checkout with a separate outputs folder that holds only the demo's token cache."""
     for name in ("README.md", "LICENSE", "Makefile", "pyproject.toml", "constraints.txt", "train.py"):
         shutil.copy2(ROOT / name, tmp_path / name)
-    for name in ("conf", "sweeps", "llama_c4", "docs"):
+    for name in ("conf", "sweeps", "llama_c4", "docs", "examples"):
         (tmp_path / name).symlink_to(ROOT / name)
     if (ROOT / ".venv").is_dir():
         (tmp_path / ".venv").symlink_to(ROOT / ".venv")
