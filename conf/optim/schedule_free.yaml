@@ -8,4 +8,4 @@ defaults:
 _target_: schedulefree.AdamWScheduleFree
 lr: ${preset.lr}
 weight_decay: 0.1
-betas: [0.9, "${preset.beta2}"]
+betas: [0.9, 0.98]

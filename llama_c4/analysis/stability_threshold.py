@@ -33,7 +33,7 @@ class Threshold:
         ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
         preconditioner: Scalar or per-element factor for the preconditioned sharpness (see
             `compute_preconditioner_factor`); None if it is unavailable.
-        has_single_lr: False if `optim.groups` gives some parameters another learning rate or optimizer.
+        has_single_lr: False if some parameters have another learning rate or optimizer.
     """
 
     lr: float
@@ -62,7 +62,9 @@ def build_threshold(
     lr = build_lr_function(optim, config.lr_schedule, plan)(plan.update(max(update, 1) - 1))
     # A custom optimizer has no known threshold, and its class may no longer be importable.
     if optimizer_state is None or list_optimizer_classes(optim):
-        return Threshold(lr, has_single_lr=not any(_sets_lr(group) for group in optim.groups.values()))
+        saved = optimizer_state or {}
+        class_sets_lr = "members" in saved or any(factor != 1 for factor in saved.get("lr_factors", ()))
+        return Threshold(lr, has_single_lr=not (class_sets_lr or any(map(_sets_lr, optim.groups.values()))))
     # The parameter groups hold the optimizer's hyperparameters; the schedule provides `lr`.
     optimizer = build_optimizer(optim, model, kernel="plain")
     load_optimizer_state(optimizer, model, optimizer_state)

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -22,7 +22,7 @@ from llama_c4.optim.group_selection import Group
 
 MUON_FLAG = "use_muon"
 """The group option by which many Muon classes choose between Muon and their own AdamW."""
-MUON_ADAMW = CustomClass(class_path="torch.optim.AdamW", init_args={"betas": [0.9, 0.95]})
+MUON_ADAMW = cast("Any", CustomClass)(class_path="torch.optim.AdamW", init_args={"betas": [0.9, 0.95]})
 """The optimizer for the parameters that torch's Muon cannot or should not update."""
 MUON_ADAMW_LR_RATIO = 0.35
 """Its learning rate relative to Muon's, as in modded-nanogpt (0.008 / 0.023), unless Muon matches AdamW's RMS."""
@@ -192,7 +192,7 @@ def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomP
     parameters = _read_parameters(key, entry.class_path)
     takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     arguments = {k: v for k, v in entry.init_args.items() if takes_any or k in parameters or k.startswith("_")}
-    config = CustomClass(class_path=entry.class_path, init_args=arguments)
+    config = cast("Any", CustomClass)(class_path=entry.class_path, init_args=arguments)
     optim_lr = require_scalar(optim.lr)
     lr = groups[0].get_peak_lr(optim_lr)
     groups = tuple(replace(group, options={"weight_decay": group.options["weight_decay"]}) for group in groups)

@@ -28,25 +28,27 @@ class EvaluationWeights:
 
     The parameters are pointed at other memory instead of being overwritten, so a state dict that was taken before a
     switch keeps its values. A copy of the model would not do: closures in it would still refer to the original.
+
+    Attributes:
+        has_stepped: Set it once the optimizer has taken a step. Before that, `eval()` fails for some classes.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizers: list[Any] = [member for member in list_members(optimizer) if has_modes(member)]
         self._training_weights: dict[Tensor, Tensor] = {}
+        self.has_stepped = False
 
     @property
     def are_separate(self) -> bool:
         """True if the evaluation weights differ from the training weights."""
-        return bool(self._optimizers)
+        return self.has_stepped and bool(self._optimizers)
 
     @torch.no_grad()
     def activate(self) -> None:
         """Give the parameters their evaluation weights, until `deactivate` is called."""
-        if self._training_weights:
+        if self._training_weights or not self.are_separate:
             return
         for optimizer in self._optimizers:
-            if not any(optimizer.state.values()):  # before the first step, where some classes cannot switch
-                continue
             parameters = [p for group in optimizer.param_groups for p in group["params"]]
             copies = [p.detach().clone() for p in parameters]
             with preserve_rng_state(parameters[0].device):  # the conversions may round stochastically

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -92,7 +92,7 @@ class StateCodec:
             case _ if kind in _MAPPINGS.values():
                 return kind.__name__, list(value.items())
             case defaultdict() if kind is defaultdict and value.default_factory in _DEFAULT_FACTORIES.values():
-                return "defaultdict", list(value.items()), value.default_factory.__name__
+                return "defaultdict", list(value.items()), cast("type", value.default_factory).__name__
             case deque() if kind is deque:
                 return "deque", list(value), value.maxlen
             case bytes() | bytearray():
@@ -248,7 +248,7 @@ def _get(container: Any, key: Any) -> Any:
 def _build_object(cls: type, items: list[Any] | None, attributes: dict[str, Any]) -> Any:
     """Create an instance with the methods of its built-in base class, so that none of its own code runs."""
     base: Any = next(base for base in (OrderedDict, dict, list, tuple, object) if issubclass(cls, base))
-    instance = base.__new__(cls, items) if base is tuple else base.__new__(cls)
+    instance = base.__new__(cls, items or ()) if base is tuple else base.__new__(cls)
     if base is list:
         list.extend(instance, items or ())
     elif base in (OrderedDict, dict):

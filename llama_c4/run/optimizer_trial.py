@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +22,6 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import CustomClass
 from llama_c4.optim.custom import (
     CLOSURE_HINT,
     GROUPS_HINT,
@@ -46,10 +45,12 @@ LARGE_SIZE = 1024
 """Limit on dimensions in a second attempt, for classes that need a minimum size, such as a rank or a block size."""
 ROUNDING_ULPS = 16
 """A resumed run may differ by this many units in the last place, for classes that recompute values when loading."""
+MAX_RELATIVE_DIFFERENCE = 0.01
+"""Limit on that difference as a fraction of the distance trained, which is itself tiny at a small learning rate."""
 _STEP_HINTS = {
     r"closure|LBFGS": CLOSURE_HINT,
     r"grad_fn|create_graph": "Training keeps no autograd graph, so optimizers that need one are not supported.",
-    r"'(dict|list|RecordingGroup)' object has no attribute": GROUPS_HINT,
+    r"'(dict|list)' object has no attribute": GROUPS_HINT,
 }
 
 
@@ -97,6 +98,7 @@ class _Trial:
         try:
             with preserve_rng_state(self.device):
                 self._optimizer, self._expected = self._build(record)
+                self._initial = [p.detach().clone() for p in self._expected]
                 self._groups = self._groups[-len(self.plan.groups) :]
                 for group in self._groups:
                     group.read_keys.discard("lr")  # only reads during a step matter
@@ -134,7 +136,7 @@ class _Trial:
     def _step(self, optimizer: torch.optim.Optimizer, parameters: list[Tensor], update: int) -> None:
         generator = torch.Generator().manual_seed(1 + update)
         for p in parameters:
-            p.grad = 0.01 * (torch.randn(p.shape, generator=generator, dtype=p.dtype).to(p.device) + p.detach())
+            p.grad = 0.1 * (torch.randn(p.shape, generator=generator, dtype=p.dtype).to(p.device) + p.detach())
         set_lr(optimizer, get_reference_lr(self.plan.optim) * (1 + update) / NUM_UPDATES)
         lrs = [dict.get(group, "lr") for group in optimizer.param_groups]
         optimizer.step()
@@ -174,7 +176,7 @@ class _Trial:
         """Pass a group's options to the constructor, because optimizers validate only their arguments."""
         if not options:
             return
-        config = CustomClass(class_path=self.plan.config.class_path, init_args=self.plan.config.init_args | options)
+        config = replace(cast("Any", self.plan.config), init_args=self.plan.config.init_args | options)
         target = bind_optimizer(key, config)
         try:
             self._build(plan=replace(self.plan, target=target))
@@ -196,8 +198,9 @@ class _Trial:
                 f"{self._subject}: a test of saving and resuming failed with {describe_exception(error)}. Fix its "
                 "state_dict() and load_state_dict(), or choose another class."
             ) from error
-        for p, expected in zip(actual, self._expected, strict=True):
-            tolerance = ROUNDING_ULPS * torch.finfo(p.dtype).eps * float(expected.detach().nan_to_num().abs().mean())
+        for p, expected, initial in zip(actual, self._expected, self._initial, strict=True):
+            size, distance = (float(x.detach().nan_to_num().abs().mean()) for x in (expected, expected - initial))
+            tolerance = min(ROUNDING_ULPS * torch.finfo(p.dtype).eps * size, MAX_RELATIVE_DIFFERENCE * distance)
             if not torch.allclose(p, expected, rtol=0, atol=tolerance, equal_nan=True):
                 raise ConfigError(
                     f"{self._subject}: a resumed run would differ from an uninterrupted one (by "
@@ -211,6 +214,7 @@ class _Trial:
         for update in range(NUM_UPDATES):
             if update in RESUME_POINTS:
                 evaluation_weights = EvaluationWeights(optimizer)
+                evaluation_weights.has_stepped = update > 0
                 evaluation_weights.activate()
                 evaluation_weights.deactivate()
                 file, weights = io.BytesIO(), parameters
@@ -236,7 +240,7 @@ def _describe_unused_option(key: str, name: str, value: Any, class_path: str, us
 
 
 def _describe_step_error(trial: _Trial, error: Exception) -> str:
-    plan, reason = trial.plan, describe_exception(error)
+    plan, reason = trial.plan, describe_exception(error).replace(RecordingGroup.__name__, "dict")
     hint = next((hint for pattern, hint in _STEP_HINTS.items() if re.search(pattern, reason, re.IGNORECASE)), None)
     matrices = select_matrices(plan.groups, True)
     if hint is None and isinstance(error, KeyError) and any(group.config.init_args for group in plan.groups):

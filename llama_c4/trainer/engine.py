@@ -45,7 +45,7 @@ class Engine(Protocol):
     def evaluation_model(self) -> nn.Module:
         """Return the model to evaluate; with several workers, the average of their weights.
 
-        Call it only between updates, and do not modify the model.
+        Call it only between updates, and do not modify the model. It is valid until the engine is next used.
         """
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:

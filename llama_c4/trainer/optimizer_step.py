@@ -108,6 +108,7 @@ class SingleModelEngine(AccumulatingEngine):
         scale = compute_clip_scale(norm, self._max_norm) / divisor
         with self._limit_compilation():
             step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
+        self._evaluation_weights.has_stepped = True
         clipped = was_clipped(norm, self._max_norm)
         del gradients
         self.clear()
@@ -192,5 +193,7 @@ class SingleModelEngine(AccumulatingEngine):
         with self._limit_compilation():
             load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
+        # Older checkpoints have no evaluation weights, and key the state by parameter.
+        self._evaluation_weights.has_stepped = "evaluation_model" in state or bool(state["optimizer"].get("parameters"))
         self.divergence_check.reset()
         self.clear()

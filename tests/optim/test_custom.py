@@ -197,3 +197,8 @@ def test_saved_attribute_cannot_replace_a_method() -> None:
     saved = build_named_optimizer_state(optimizer, model)
     with pytest.raises(CheckpointError, match=r"self\.direction"):
         load_optimizer_state(optimizer, model, saved | {"attributes": {"direction": 1}})
+
+
+def test_lost_state_is_detected_at_a_small_learning_rate() -> None:
+    with pytest.raises(ConfigError, match="would differ"):
+        check(custom(f"{CLASSES}.HidesMomentum", "optim.lr=1e-6"), tiny_llama(dtype=torch.float32))

@@ -103,8 +103,7 @@ def test_resumed_run_matches_a_plain_loop(name: str) -> None:
     expected |= {f"evaluation.{key}": p.detach() for key, p in model.named_parameters()}
 
     actual = train(config, resume_after=(7, 16), precision="float64")
-    print(name, max(float((actual[k] - expected[k]).abs().max()) for k in actual))
-    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-10)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-13)
     assert bitwise_equal(actual, train(config, precision="float64"))
 
 

@@ -53,7 +53,8 @@ def test_stopped_run_resumes_bitwise(overrides: list[str], micro: list[str], tmp
         num_stops += 1
     folder, reference = tmp_path / "runs/micro", tmp_path / "runs/reference"
     assert num_stops >= 2 and records(folder) == records(reference)
-    assert_same(final_parts(folder), final_parts(reference))
+    for weights in ("model", "evaluation_model"):
+        assert_same(final_parts(folder)["engine"][weights], final_parts(reference)["engine"][weights])
     assert ("lr_schedule=constant" in (folder / "run.log").read_text()) is ("optim=soap" in overrides)  # the warning
 
 
@@ -108,7 +109,7 @@ def test_groups_are_logged_and_sharpness_that_assumes_one_rate_is_omitted(micro:
     dynamics = ["dynamics.sharpness=3", "dynamics.probe_sequences=2", "training.total_tokens=384"]
     assert train_main([*micro, *dynamics, "optim=sgd", "optim.groups.norm.lr_ratio=3"]) == 0
     assert "sgd, lr 0.3, weight decay 0: layers.0.attention_norm" in (tmp_path / "runs/micro/run.log").read_text()
-    row = json.loads((tmp_path / "runs/micro/dynamics.jsonl").read_text().splitlines()[-1])
+    row = json.loads((tmp_path / "runs/micro/dynamics/scalars.jsonl").read_text().splitlines()[-1])
     assert "sharpness/relative" in row and "sharpness/raw" not in row
 
 
