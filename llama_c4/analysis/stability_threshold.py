@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from typing import Any
 
 from torch import Tensor
 
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.schema import PackedConfig, ParamGroupConfig, RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, PackedConfig, ParamGroupConfig, RunConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.dynamics.estimators.norm_sharpness import Ball
 from llama_c4.dynamics.flat_params import FlatLayout
@@ -27,13 +28,14 @@ class Threshold:
     """Optimizer quantities that turn Hessian eigenvalues into relative sharpness.
 
     Attributes:
-        lr: Learning rate of the last update before the checkpoint, or of the first update at initialization.
+        lr: Learning rate of the last update before the checkpoint, or of the first update at initialization. NaN
+            for a custom schedule.
         scale: Diagonal of the matrix S for which training is unstable if the top eigenvalue of S H S exceeds 1, with H
             the Hessian. None if there is no optimizer state or no known stability threshold.
         ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
         preconditioner: Scalar or per-element factor for the preconditioned sharpness (see
             `compute_preconditioner_factor`); None if it is unavailable.
-        has_single_lr: False if some parameters have another learning rate or optimizer.
+        has_single_lr: False if some parameters have another learning rate or optimizer, or `lr` is unknown.
     """
 
     lr: float
@@ -56,6 +58,8 @@ def build_threshold(
         update: Number of completed updates.
         worker: In such a run, the worker whose optimizer settings to use.
     """
+    if isinstance(config.lr_schedule, CustomScheduleConfig):  # a stored config must not decide which code runs
+        return Threshold(math.nan, has_single_lr=False)
     plan, optim = build_run_plan(config), config.optim
     if optimizer_state is not None and isinstance(config.topology, PackedConfig):
         optim = select_worker(optim, worker or 0)

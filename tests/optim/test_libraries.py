@@ -127,7 +127,7 @@ def test_class_resumes_exactly_or_is_rejected(class_path: str, outcome: str) -> 
 
 
 def test_checkpoint_cannot_make_heavyball_unpickle_code() -> None:
-    config = compose_toy(["optim=soap"], 2)
+    config = compose_toy(["optim=soap", f"optim.lr={LR}"], 2)
     engine = build_engine(config, tiny_runtime(), build_run_plan(config))
     state = engine.state_dict()
     state["optimizer"]["state_dict"]["heavyball"]["precond_schedule"]["contents"][0] = pickle.dumps(Payload()).hex()
