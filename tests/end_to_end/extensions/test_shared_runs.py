@@ -139,11 +139,32 @@ def test_a_stored_config_cannot_run_anything_but_module_classes(lab: Lab, tmp_pa
 
 def test_other_targets_and_resolvers_in_a_stored_config_are_never_run(lab: Lab, tmp_path: Path) -> None:
     marker = tmp_path / "marker"
-    lab.write("lab_optim.py", touch_source(marker) + Path("lab_optim.py").read_text())
-    lab.train("run.name=a", "optim._target_=lab_optim.Plain")
+    extras = "def schedule(step):\n    return 1.0\n"
+    extras += "class Loss:\n    def __call__(self, logits):\n        return 0 * logits[..., 0]\n"
+    extras += "class Watch:\n    def on_train_end(self, run): ...\n"
+    lab.write("lab_optim.py", touch_source(marker) + Path("lab_optim.py").read_text() + extras)
+    lab.base.remove("lr_schedule.warmup_steps=1")
+    targets = {
+        "optim": "Plain",
+        "lr_schedule": "schedule",
+        "+aux_losses.x": "Loss",
+        "+callbacks.w": "Watch",
+        "+optim.groups.head": "Plain",
+    }
+    lab.train("run.name=a", *(f"{key}._target_=lab_optim.{name}" for key, name in targets.items()))
     marker.unlink()
     lab.forget()
     lab.run("evaluate", str(RUN))
+    lab.run(
+        "analyse",
+        str(RUN),
+        "analysis.measures=[curvature]",
+        "analysis.max_products=4",
+        "analysis.density_steps=2",
+        "analysis.density_samples=1",
+        "analysis.probe_sequences=2",
+    )
+    lab.run("export", str(RUN), "--as", "dataset", "--to", "dataset")
     tree = read_tree(RUN / "config.yaml")
     tree["logging"]["wandb"]["group"] = "${touch:}"
     (RUN / "config.yaml").write_text(write_tree(tree))
