@@ -10,6 +10,7 @@ have a leading worker axis.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +19,8 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import LlamaConfig
 from llama_c4.model import llama
 from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND, Backend
 from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_function, is_original_method
@@ -77,6 +80,23 @@ class FusedLlama:
             apply = partial(apply_block, block, BlockWeights.read(block), backend)
             x = model.maybe_checkpoint(apply, x, rope, masks[i % len(masks)])
         return backend.normalize_final(x, model.norm.weight, model.norm.eps)
+
+
+@torch.no_grad()
+def check_fast_path(config: LlamaConfig) -> None:
+    """Compare the fast path with the modules on a toy model, because an edit of llama.py would not affect training.
+
+    Raises:
+        ConfigError: They compute different functions.
+    """
+    toy = {"vocab_size": 8, "num_layers": 2, "hidden_size": 8, "num_heads": 2, "intermediate_size": 8, "init_std": 1.0}
+    toy_config = dataclasses.replace(cast("Any", config), context_length=8, **toy)
+    model, tokens = llama.build_model(toy_config, seed=0, device="cpu", dtype=torch.float64), torch.arange(8).view(1, 8)
+    if model.can_use_fast_path() and not torch.allclose(model.select_hidden(fast=True)(tokens), model.hidden(tokens)):
+        raise ConfigError(
+            f"{llama.__file__} computes another function than {__file__}, which training uses. Make the same edit in "
+            "both files, or put it in a model of your own and select that with model._target_ (docs/extending.md)."
+        )
 
 
 def get_blocks(model: Llama) -> list[Block]:

@@ -5,7 +5,7 @@ any leading batch dimensions.
 
 `build_model` also attaches a fast path, `fused_llama`, which computes the same function for losses and generation as
 long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, subclass
-these modules or copy this file. An edit made here must be repeated in `fused_llama`; the tests compare the two.
+these modules or copy this file. An edit made here must be repeated in `fused_llama`; every run compares the two.
 
 Notation: T sequence length, C hidden size, F intermediate size, H heads, K head size, V vocabulary size.
 """

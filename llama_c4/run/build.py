@@ -69,8 +69,8 @@ Engine = SyncEngine | FullBatchEngine | PackedEngine
 CUDA_GRAPH_MAX_TARGETS = 2**14
 """`runtime.cuda_graph=auto` uses CUDA graphs for forward passes of up to this many tokens, which are launch-bound.
 
-A compiled micro-step of the 20m model has 318 kernel launches, which took 7 ms on one CPU core. At a forecast 1.9
-million tokens per second, an H200 processes 13,000 tokens in that time. Larger models do more work per launch, but a
+A compiled micro-step of the 20m model has about 400 kernel launches, at 22 µs each on one CPU core. At a forecast 1.9
+million tokens per second, an H200 processes 17,000 tokens in that time. Larger models do more work per launch, but a
 CUDA graph costs almost nothing when the run is not launch-bound.
 """
 

@@ -11,12 +11,13 @@ from pathlib import Path
 from llama_c4.checkpoint.run_folder import log_already_finished
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import LlamaConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
+from llama_c4.model.fused_llama import check_fast_path
 from llama_c4.run.build import build_engine, build_training_stream, check_tuning, set_up_run
 from llama_c4.run.code_changes import check_same_code, list_training_digests, resolve_code_changes
 from llama_c4.run.data_checks import RunInputs, is_done, open_run_cache
@@ -93,6 +94,8 @@ def run_training(
         config, runtime = set_up_run(config, ranks=ranks, folder=run_dir)
         check_tuning(config, runtime)
         check_memory(config, runtime)
+        if isinstance(config.model, LlamaConfig):
+            check_fast_path(config.model)
         # User code is validated before the run folder exists, with a temporary directory as Hydra's output directory.
         target_keys = [key for key, _, _ in list_targets(config) if not key.startswith("data")]
         if target_keys:

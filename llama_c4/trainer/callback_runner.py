@@ -178,7 +178,10 @@ class CallbackRunner:
     def _describe_state(self, reads_values: bool) -> dict[str, Any]:
         model, groups = self._engine.model, self._engine.optimizer.param_groups
         parameters = list(model.parameters())
-        tensors = {"weights": parameters, "gradients": [p.grad for p in parameters if p.grad is not None]}
+        tensors: dict[str, Sequence[Tensor]] = {
+            "weights": parameters,
+            "gradients": [p.grad for p in parameters if p.grad is not None],
+        }
         return {
             **{name: _fingerprint(values, reads_values) for name, values in tensors.items()},
             "buffers": _fingerprint(list(model.buffers()), reads_values=False),

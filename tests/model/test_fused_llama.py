@@ -14,9 +14,10 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.utils import parametrize, prune
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.model import backends, llama
 from llama_c4.model.arena import Arena
-from llama_c4.model.fused_llama import FusedLlama
+from llama_c4.model.fused_llama import FusedLlama, check_fast_path
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.llama import Block, Llama, SwiGLU, build_model
 from llama_c4.model.ops import attention_masks
@@ -233,3 +234,13 @@ def test_checkpointing_recomputes_with_the_weights_of_a_functional_call(fast: bo
     model.recompute, model.fast_path = True, FusedLlama() if fast else None
     loss = functional_call(_Loss(model), dict(_Loss(other).named_parameters()), batch)
     torch.testing.assert_close(gradient(other, loss), gradient(other, other.loss_sum(*batch)), rtol=0, atol=1e-11)
+
+
+def test_an_edit_of_the_modules_that_the_fast_path_lacks_is_reported(monkeypatch):
+    config = llama.build_llama_config(num_layers=1, hidden_size=16, num_heads=2, intermediate_size=16, document_end=3)
+    check_fast_path(config)
+    # A new function would count as a patch, which turns the fast path off. New code in the same function is an edit.
+    edited = (lambda self, x: self.w_down(self.w_gate(x).relu() * self.w_up(x))).__code__
+    monkeypatch.setattr(llama.SwiGLU.forward, "__code__", edited.replace(co_qualname="SwiGLU.forward"))
+    with pytest.raises(ConfigError, match=r"fused_llama\.py"):
+        check_fast_path(config)
