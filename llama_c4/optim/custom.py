@@ -131,7 +131,10 @@ class CustomPlan:
 
 
 def _construct(target: BoundTarget, groups: list[dict[str, Any]], lr: float) -> torch.optim.Optimizer:
-    arguments = {"lr": lr}
+    arguments: dict[str, Any] = {"lr": lr}
+    if "storage_dtype" in target.parameters.keys() - target.arguments.keys():
+        # heavyball keeps its state in float32 by default, and then fails for float64 parameters.
+        arguments |= {"storage_dtype": "float64"} if groups[0]["params"][0].dtype == torch.float64 else {}
     if (decay := target.parameters.get("weight_decay")) is not None and decay.default is decay.empty:
         arguments["weight_decay"] = 0.0  # every group has its own value
     if next(iter(target.parameters), None) in target.arguments:  # a wrapper, whose first argument is an optimizer class

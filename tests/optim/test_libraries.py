@@ -39,7 +39,7 @@ def plain(parameters: Parameters, **options: Any) -> dict[str, Any]:
 CASES: dict[str, tuple[list[str], Callable[[Parameters, Parameters, Parameters], list[Any]]]] = {
     "soap": (
         # SOAP's eigenvectors amplify rounding errors. Without clipping, both loops compute identical gradients.
-        ["optim=soap", "optim.storage_dtype=float64", "optim.grad_clip=null"],
+        ["optim=soap", "optim.grad_clip=null"],
         lambda e, m, n: [
             heavyball.SOAP([decayed(e + m), plain(n)], LR, (0.95, 0.95), **SOAP)
         ],
