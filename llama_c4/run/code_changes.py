@@ -155,6 +155,12 @@ def record_run_code(config: RunConfig, folder: Path) -> dict[str, str]:
         if upgrades := find_library_changes(versions, snapshots):
             logger.warning(f"{folder}: resuming with other library versions: {', '.join(upgrades)}")
     add_versions(folder, snapshots, replace=not is_resumed)
+    if importers := {name for s in snapshots.values() if s.affects_training for name in s.unbounded_importers}:
+        logger.warning(
+            f"{', '.join(sorted(importers))}: an import by a computed name could load any module, but edits are "
+            f"detected only in the files in {folder / CODE_FOLDER}. Start the name with a package, as in "
+            'import_module(f"models.{name}"), to track all modules of that package.'
+        )
     return get_digests(snapshots)
 
 

@@ -107,7 +107,11 @@ def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Version
     """Point the model's targets to the last recorded copy of their code."""
     targets = dict(list_section_targets("model", model))
     latest = {key: history[-1] for key, history in versions.items()}
-    recorded = {key: version for key, version in latest.items() if version.files and version.target == targets.get(key)}
+    recorded = {
+        key: version
+        for key, version in latest.items()  # including the modules that string arguments name
+        if key.partition(".")[0] == "model" and version.files and version.target == targets.get(key, version.target)
+    }
     with suppress(ConfigError):  # identical files of the user are better, because data files may be next to them
         current = take_section_snapshots("model", model)
         files = [module.file for path in targets.values() for module in find_modules(path) if module.file]
@@ -124,7 +128,7 @@ def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Version
             )
         sources |= {name: (root / name, source) for name, source in copy.items() if name.endswith(".py")}
     package = register_recorded_package(sources)
-    renamed = {targets[key]: f"{package}.{targets[key]}" for key in recorded}
+    renamed = {targets[key]: f"{package}.{targets[key]}" for key in recorded.keys() & targets.keys()}
 
     def rename(value: Any) -> Any:
         if isinstance(value, Mapping):

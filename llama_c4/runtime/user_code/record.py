@@ -101,7 +101,7 @@ def add_versions(folder: Path, snapshots: Mapping[str, Snapshot], *, replace: bo
     record = read_json(path) if versions else {}
     for key, snapshot in new.items():
         _write_copy(folder, snapshot)
-        fields = {f.name: getattr(snapshot, f.name) for f in dataclasses.fields(snapshot) if f.name != "sources"}
+        fields = {f.name: getattr(snapshot, f.name) for f in dataclasses.fields(snapshot) if f.compare}
         record.setdefault(key, []).append({"digest": snapshot.digest, "time": current_timestamp(), **fields})
     write_json(path, record)  # last, so that every listed version has its copy
 

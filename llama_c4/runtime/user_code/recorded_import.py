@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import builtins
 import hashlib
+import importlib
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from importlib.util import resolve_name
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -24,6 +27,8 @@ class _RecordedPackage:
         }
         self._packages = {""} | {".".join(parent.parts) for path in sources for parent in Path(path).parents}
         self._builtins = {**vars(builtins), "__import__": self._import}
+        self._importlib = ModuleType("importlib")  # `import_module` does not call `__import__`
+        vars(self._importlib).update(import_module=self._import_module, __getattr__=partial(getattr, importlib))
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         package, _, name = fullname.partition(".")
@@ -43,11 +48,16 @@ class _RecordedPackage:
     def _contains(self, name: str) -> bool:
         return name in self._sources or name in self._packages
 
+    def _import_module(self, name: str, package: str | None = None) -> ModuleType:
+        name = resolve_name(name, package)
+        return import_module(f"{self.name}.{name}" if self._contains(name) else name)
+
     def _import(
         self, name: str, globals: Any = None, locals: Any = None, fromlist: Sequence[str] = (), level: int = 0
     ) -> ModuleType:
         if level or not self._contains(name):
-            return __import__(name, globals, locals, fromlist, level)
+            module = __import__(name, globals, locals, fromlist, level)
+            return self._importlib if module is importlib else module
         module = __import__(f"{self.name}.{name}", globals, locals, fromlist)
         return module if fromlist else import_module(f"{self.name}.{name.partition('.')[0]}")
 

@@ -11,12 +11,13 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
-from llama_c4.config.instantiate import list_nested_targets
+from llama_c4.config.instantiate import TARGET_KEY, list_nested_targets
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
+from llama_c4.runtime.user_code.computed_imports import find_user_module, list_computed_imports
 from llama_c4.runtime.user_code.main_module import MAIN, extract_definition
 from llama_c4.runtime.user_code.modules import find_modules
 from llama_c4.runtime.user_code.running_source import read_running_source
@@ -41,6 +42,7 @@ class Snapshot:
         provider: The distribution that defines the target; None for the user's code, torch and llama_c4.
         affects_training: False for a callback that only observes.
         sources: The content of `files`. It is not written to JSON.
+        unbounded_importers: The `files` that import by a computed name which could be any module. Not written to JSON.
     """
 
     target: str
@@ -49,6 +51,7 @@ class Snapshot:
     provider: str | None = None
     affects_training: bool = True
     sources: Mapping[str, bytes] = field(default_factory=dict, compare=False, repr=False)
+    unbounded_importers: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def digest(self) -> str:
@@ -69,15 +72,18 @@ class Snapshot:
 
 def list_targets(config: RunConfig) -> Iterator[tuple[str, str, bool]]:
     """Yield the dotted key and import path of each target of a run, and whether it affects training."""
+    for key, section in _get_sections(config).items():
+        yield from ((*pair, getattr(section, "affects_training", True)) for pair in list_section_targets(key, section))
+
+
+def _get_sections(config: RunConfig) -> dict[str, Any]:
     sections: dict[str, Any] = {name: getattr(config, name) for name in ("model", "optim", "lr_schedule", "data")}
     named: dict[str, Mapping[str, Any]] = {
         "optim.groups": config.optim.groups,
         "aux_losses": config.aux_losses,
         "callbacks": config.callbacks,
     }
-    sections |= {f"{key}.{name}": entry for key, entries in named.items() for name, entry in entries.items()}
-    for key, section in sections.items():
-        yield from ((*pair, getattr(section, "affects_training", True)) for pair in list_section_targets(key, section))
+    return sections | {f"{key}.{name}": entry for key, entries in named.items() for name, entry in entries.items()}
 
 
 def list_section_targets(key: str, section: object) -> Iterator[tuple[str, str]]:
@@ -90,14 +96,31 @@ def list_section_targets(key: str, section: object) -> Iterator[tuple[str, str]]
 
 def take_snapshots(config: RunConfig) -> dict[str, Snapshot]:
     """Map the key of each target that can be found to its code. Raises the errors of `take_snapshot`."""
-    snapshots = {key: take_snapshot(path, affects_training=affects) for key, path, affects in list_targets(config)}
-    return {key: snapshot for key, snapshot in snapshots.items() if snapshot is not None}
+    sections = _get_sections(config).items()
+    return {name: taken for key, section in sections for name, taken in take_section_snapshots(key, section).items()}
 
 
 def take_section_snapshots(key: str, section: object) -> dict[str, Snapshot]:
-    """Take the snapshots of one section, like `take_snapshots`."""
-    snapshots = {name: take_snapshot(path) for name, path in list_section_targets(key, section)}
-    return {name: snapshot for name, snapshot in snapshots.items() if snapshot is not None}
+    """Take the snapshots of one section, like `take_snapshots`.
+
+    If its code could import any module, the string arguments that name a module of the user count as targets.
+    """
+    take = partial(take_snapshot, affects_training=getattr(section, "affects_training", True))
+    snapshots = {name: taken for name, path in list_section_targets(key, section) if (taken := take(path))}
+    if any(snapshot.unbounded_importers for snapshot in snapshots.values()):
+        for name, text in _list_strings(key, getattr(section, "init_args", {})):
+            if (module := find_user_module(text)) and (taken := take(module)):
+                snapshots[name] = taken
+    return snapshots
+
+
+def _list_strings(key: str, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield the dotted key and value of each string within the arguments, except for nested targets."""
+    if isinstance(value, str):
+        yield key, value
+    items = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
+    for name, item in items:
+        yield from () if name == TARGET_KEY else _list_strings(f"{key}.{name}", item)
 
 
 def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | None:
@@ -107,12 +130,19 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
         ConfigError: A file was edited after its import, and the imported source is unknown.
     """
     sources, libraries, provider = dict[str, bytes](), dict[str, str](), None
-    pending, seen = deque([target]), set[str]()
+    pending, seen, unbounded = deque([target]), set[str](), list[str]()
+
+    def add_source(name: str, source: bytes, package: str) -> None:
+        sources[name] = source
+        computed, is_bounded = list_computed_imports(source, package)
+        pending.extend((*list_imports(source, package), *computed))
+        if not is_bounded:
+            unbounded.append(name)
+
     if target.startswith(f"{MAIN}."):
         if (definition := extract_definition(target.split(".")[1])) is None:
             return None
-        sources[f"{MAIN}.py"] = definition
-        pending = deque(list_imports(definition, sys.modules[MAIN].__package__ or ""))
+        add_source(f"{MAIN}.py", definition, sys.modules[MAIN].__package__ or "")
     elif not any(module.file or module.is_standard for module in find_modules(target)):
         return None
     while pending and len(sources) < MAX_FILES:
@@ -127,8 +157,7 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
                     provider = library[0] if path == target and module.name != "torch" else provider
                 break
             if module.relative_path not in sources:
-                source = sources[module.relative_path] = read_running_source(module.name, module.file)
-                pending += list_imports(source, module.package)
+                add_source(module.relative_path, read_running_source(module.name, module.file), module.package)
         seen.add(path)
     if pending:
         _warn_about_size(target)
@@ -139,6 +168,7 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
         provider=provider,
         affects_training=affects_training,
         sources=sources,
+        unbounded_importers=tuple(unbounded),
     )
 
 

@@ -78,7 +78,7 @@ def _is_inert(node: object) -> bool:
 
 @lru_cache(maxsize=4096)
 def list_imports(source: bytes, package: str) -> tuple[str, ...]:
-    """List the absolute names that a module may import, also inside functions, but not under the main guard.
+    """List the absolute names in a module's import statements, also inside functions, but not under the main guard.
 
     `from a import b` gives `a.b`, whether `b` is a submodule or an attribute.
 
@@ -95,12 +95,6 @@ def list_imports(source: bytes, package: str) -> tuple[str, ...]:
                 case ast.ImportFrom(names=aliases):
                     if base := resolve_import(node, package):
                         names.update(f"{base}.{alias.name}" for alias in aliases)
-                case ast.Call(
-                    func=ast.Name(id="import_module") | ast.Attribute(attr="import_module"),
-                    args=[ast.Constant(value=str(name)), *_],
-                ):
-                    with suppress(ImportError):
-                        names.add(resolve_name(name, package))
     return tuple(sorted(names))
 
 

@@ -55,7 +55,9 @@ def test_a_sweep_does_not_pool_an_edited_optimizer_with_the_old_one(lab: Lab) ->
     assert count_seeds(lab, "--pool-code") == [4]
     assert len({row["optim._code_"] for row in llama_c4.recipes("outputs")}) == 2
     assert [row["seeds"] for row in llama_c4.recipes("outputs", pool_code=True)] == [4]
-    assert "optim._code_" in lab.run("card", "outputs") and "code=" in lab.run("runs")
+    card = lab.run("card", "outputs")
+    assert "optim._code_" in card and "lab_optim.Plain" in card and "optim=custom" not in card
+    assert "code=" in lab.run("runs")
     lab.run("trial", "outputs", "outputs", code=2)
     assert "code=" in lab.output
 
@@ -95,6 +97,47 @@ def test_a_run_that_crashed_without_output_starts_with_the_new_code(lab: Lab) ->
     lab.edit("lab_loss.py", "BUG", "0")
     lab.train("run.name=a", "+aux_losses.x._target_=lab_loss.Loss")
     assert ["BUG" in path.read_text() for path in RUN.glob("code/*/lab_loss.py")] == [False]
+
+
+def test_a_diverged_run_is_moved_aside_and_restarts_after_an_edit(lab: Lab) -> None:
+    lab.edit("lab_scale.py", "1.0", "float('nan')")
+    sweep = ["-m", "runtime.seed=1"]
+    for _ in range(2):
+        lab.train(*sweep, code=1)
+    (run,) = Path("outputs").glob("net-*")
+    lab.edit("lab_scale.py", "float('nan')", "1.0")
+    lab.train(*sweep)
+    old = run.with_name(f"{run.name}.old-1")
+    assert read_loss(run) > 0 and json.loads((old / "status.json").read_text())["state"] == "diverged"
+    assert ["nan" in next(folder.glob("code/*/lab_scale.py")).read_text() for folder in (old, run)] == [True, False]
+
+
+PLUGIN_MODEL = """
+import importlib
+from lab_model import Net
+
+class Dynamic(Net):
+    def __init__(self, vocab_size: int, kind: str):
+        super().__init__(vocab_size, act=importlib.import_module(NAME).Block())
+"""
+
+
+@pytest.mark.parametrize(("name", "kind"), [("f'lab_blocks.{kind}'", "gate"), ("kind", "lab_blocks.gate")])
+def test_an_edit_of_a_module_with_a_computed_name_is_noticed(lab: Lab, name: str, kind: str) -> None:
+    lab.write("lab_dynamic.py", PLUGIN_MODEL.replace("NAME", name))
+    lab.write("lab_blocks/gate.py", "from torch.nn import Tanh as Block")
+    overrides = ["model._target_=lab_dynamic.Dynamic", f"model.kind={kind}", "run.on_finished=skip"]
+    lab.base.remove("model._target_=lab_model.Net")
+    lab.train(*overrides, "run.name=a")
+    assert lab.output.count("computed name") == (name == "kind")
+    assert list(RUN.glob("code/*/lab_blocks/gate.py"))
+    lab.edit("lab_blocks/gate.py", "Tanh", "ReLU")
+    for command in (["train", *lab.base, *overrides, "run.name=a"], ["evaluate", str(RUN)]):
+        lab.run(*command, code=2)
+        assert "lab_blocks/gate.py" in lab.output
+    lab.train(*overrides, "run.name=b", "runtime.seed=1")
+    assert sorted(row["seeds"] for row in llama_c4.recipes("outputs")) == [1, 1]
+    assert type(llama_c4.load(RUN, trust_code=True).model.act).__name__ == "Tanh"
 
 
 def test_a_run_without_a_record_resumes(lab: Lab) -> None:
@@ -140,6 +183,20 @@ def test_a_search_uses_typed_keys_and_notices_an_edit(lab: Lab) -> None:
     lab.edit("lab_scale.py", "1.0", "0.5")
     lab.train(*search, code=2)
     assert "lab_scale.py" in lab.output
+
+
+def test_a_stored_study_continues_only_with_the_code_of_its_losses(lab: Lab) -> None:
+    pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
+    search = ["-m", "hydra/sweeper=optuna", "hydra.sweeper.n_trials=1", "optim.lr=interval(0.001,0.01)"]
+    search += ["hydra.sweeper.storage=sqlite:///study.db", "hydra.sweeper.study_name=s"]
+    lab.train(*search)
+    lab.edit("lab_scale.py", "1.0", "2 / 2")
+    for policy in ([], [RESTART]):
+        lab.train(*search, *policy, code=2)
+        assert "lab_scale.py" in lab.output and "hydra.sweeper.study_name" in lab.output
+    (first,) = Path("outputs").glob("net-*")
+    lab.train(*search, ACCEPT)
+    assert len(list(first.glob("code/*/lab_scale.py"))) == 2 and "1 completed trial" in lab.output
 
 
 def test_a_campaign_uses_typed_keys_and_ranks_only_one_version(lab: Lab) -> None:

@@ -164,6 +164,96 @@ def test_a_class_in_a_script_or_notebook_includes_only_what_it_uses(
         assert run(SCRIPT.replace(old, new)).digest != original.digest
 
 
+def run_script(project: Project, monkeypatch: pytest.MonkeyPatch, source: str, is_notebook: bool) -> list[str]:
+    """Run a script or a cell, and return the digest of its `Model` at each call of `train()`."""
+    main, file, digests = ModuleType("__main__"), project.write("script.py", source), list[str]()
+    vars(main).update({"_ih": [source]} if is_notebook else {"__file__": str(file)})
+    vars(main)["train"] = lambda: digests.append(snapshot("__main__.Model").digest)
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    exec(compile(source, file, "exec"), vars(main))
+    return digests
+
+
+STATEFUL_SCRIPT = """
+CFG = {"gain": 1.0, "seed": 0}
+WIDTHS, CACHE, HISTORY, ANNEALED, CALLS = [8, (1, 2)], {0: 0}, [], {"t": 1}, 0
+SHARED = []
+class Anneal:
+    def step(self):
+        ANNEALED["t"] /= 2
+class Model:
+    def forward(self, x):
+        global CALLS
+        CALLS += 1
+        CACHE[x] = self.shared = x
+        HISTORY.append(x)
+        self.shared = SHARED
+        self.shared.append(x)
+        return x * CFG["gain"] * len(WIDTHS) * ANNEALED["t"]
+def configure(gain):
+    CFG["gain"] = gain
+train()
+"""
+
+
+@pytest.mark.parametrize("is_notebook", [False, True])
+@pytest.mark.parametrize(
+    ("statement", "is_edit"),
+    [
+        ("CFG['gain'] = 5.0", True),
+        ("configure(5.0)", True),
+        ("WIDTHS.append(3)", True),
+        ("Model.forward = lambda self, x: 7", True),
+        ("class Model: ...", True),
+        ("CFG['gain'] = 5.0; CFG['gain'] = 1.0", False),
+        ("CFG['seed'] = 1", False),
+        ("Model().forward(3); Anneal().step()", False),
+    ],
+)
+def test_changes_between_two_runs_of_a_script_count_unless_training_makes_them(
+    project: Project, monkeypatch: pytest.MonkeyPatch, statement: str, is_edit: bool, is_notebook: bool
+) -> None:
+    before, after = run_script(project, monkeypatch, f"{STATEFUL_SCRIPT}{statement}\ntrain()", is_notebook)
+    assert (before != after) == is_edit
+
+
+def test_a_container_that_contains_itself_is_given_by_its_source(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_script(project, monkeypatch, "LOOP = [1]\nLOOP.append(LOOP)\nclass Model:\n    size = len(LOOP)", False)
+    assert b"LOOP = [1]\n" in snapshot("__main__.Model").sources["__main__.py"]
+
+
+BLOCKS = {"lab/blocks/gate.py", "lab/blocks/moe/top.py"}
+
+
+@pytest.mark.parametrize(
+    ("body", "files", "is_bounded"),
+    [
+        ("importlib.import_module('lab.blocks.gate')", {"lab/blocks/gate.py"}, True),
+        ("import_module(f'lab.blocks.{kind}')", BLOCKS, True),
+        ("import_module('lab.blocks.g' + kind)", {"lab/blocks/gate.py"}, True),
+        ("import_module('.%s' % kind, package='lab.blocks')", BLOCKS, True),
+        ("import_module(f'..blocks.{kind}', __package__)", BLOCKS, True),
+        ("path = 'lab.blocks.{}'.format(kind); __import__(path)", BLOCKS, True),
+        ("import_module(f'{__package__}.{kind}')", {"lab/models/other.py"}, True),
+        ("import hydra; hydra.utils.get_class(f'lab.blocks.{kind}.Block')", BLOCKS, True),
+        ("import_module(f'torch.nn.{kind}'); self.get_class(kind)", set(), True),
+        ("import_module({'a': 'lab.blocks.gate'}[kind])", {"lab/blocks/gate.py"}, False),
+        ("import_module(kind)", {"lab/models/other.py"}, False),
+    ],
+)
+def test_a_computed_import_includes_the_modules_that_it_can_name(
+    project: Project, body: str, files: set[str], is_bounded: bool
+) -> None:
+    for name in (*BLOCKS, "lab/blocks/gate-copy.py", "lab/models/other.py", "lab/plots.py"):
+        project.write(name, "")
+    project.write("lab/models/net.py", f"def build(self, kind):\n    {body}")
+    taken = snapshot("lab.models.net.build")
+    assert set(taken.files) == {"lab/models/net.py", *files}
+    assert taken.unbounded_importers == (() if is_bounded else ("lab/models/net.py",))
+
+
 def test_the_copy_is_bounded_but_every_file_is_hashed(
     project: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,15 +52,14 @@ def test_hash_distinguishes_different_programs() -> None:
     assert len({hash_source(program.encode()) for program in programs}) == len(programs)
 
 
-def test_imports_include_relative_nested_and_literal_dynamic_ones() -> None:
+def test_imports_include_relative_and_nested_ones() -> None:
     source = b"""
 import a.b
 from . import c
 from ..d import e
 def f():
     import g
-    importlib.import_module("h.i")
 if __name__ == "__main__":
     import plots
 """
-    assert list_imports(source, "p.q") == ("a.b", "g", "h.i", "p.d.e", "p.q.c")
+    assert list_imports(source, "p.q") == ("a.b", "g", "p.d.e", "p.q.c")
