@@ -13,7 +13,7 @@ from itertools import takewhile
 from typing import Any
 
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
-from llama_c4.config.fields import ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
+from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
 from llama_c4.metrics import formatting
 from llama_c4.results.code_versions import CODE_SUFFIX
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY
@@ -24,6 +24,8 @@ MAX_LABEL_KEYS = 3
 """Maximum number of settings in a label, unless more are needed to distinguish the runs."""
 _MAX_VALUE_CHARS = 24
 _ENTRY_PREFIXES = tuple(f"{key}." for key in ENTRY_SCHEMAS)
+_TARGET_SUFFIXES = (".class_path", "._target_")
+_GROUP_NAME_KEYS = tuple(f"{group}.name" for group in CUSTOM_GROUPS)
 _RESERVED_MODEL_KEYS = ("model.name", "model.vocab_size", "model.context_length")
 
 
@@ -32,7 +34,7 @@ def build_run_labels(runs: Sequence[Settings]) -> list[str]:
 
     Runs with the same settings get the same label. Labels are empty if no setting differs.
     """
-    collapsed_runs = [collapse_model_shape(settings) for settings in runs]
+    collapsed_runs = [collapse_model_shape(settings) for settings in _shorten_targets(runs)]
     keys = _select_label_keys(collapsed_runs, sorted(find_differing_keys(collapsed_runs), key=label_sort_key))
     suffixes = [_shorten_key(key) for key in keys]
     display_keys = {
@@ -40,6 +42,27 @@ def build_run_labels(runs: Sequence[Settings]) -> list[str]:
         for key, suffix in zip(keys, suffixes, strict=True)
     }
     return [_format_label(settings, display_keys) for settings in collapsed_runs]
+
+
+def _shorten_targets(runs: Sequence[Settings]) -> list[Settings]:
+    """Shorten import paths to their class, plus as many modules as distinguish them from the key's other paths.
+
+    A custom model, optimizer, schedule or data class replaces its group's name, `custom`, with `optim=Lion` or similar.
+    """
+    shortened = [dict(settings) for settings in runs]
+    for key in {key for settings in runs for key in settings if key.endswith(_TARGET_SUFFIXES)}:
+        owners = [settings for settings in shortened if isinstance(settings.get(key), str)]
+        paths, group = {settings[key] for settings in owners}, key.removesuffix(".class_path")
+        for settings in owners:
+            parts, others = settings[key].split("."), paths - {settings[key]}
+            ends = (".".join(parts[start:]) for start in reversed(range(len(parts))))
+            name = next((end for end in ends if not any(f".{p}".endswith(f".{end}") for p in others)), settings[key])
+            if group in CUSTOM_GROUPS:
+                del settings[key]
+                settings[f"{group}.name"] = f"{group}={name}"
+            else:
+                settings[key] = name
+    return [*shortened]
 
 
 def spell_key(key: str) -> str:
@@ -56,10 +79,12 @@ def spell_key(key: str) -> str:
 
 
 def _shorten_key(key: str) -> str:
-    """Keep a key's last part and, for a parameter group, auxiliary loss or callback, its name."""
-    name = "code" if key.endswith(CODE_SUFFIX) else spell_key(key).rpartition(".")[2]
+    """Keep a key's last part before any `_target_` and, for a parameter group, auxiliary loss or callback, its name."""
+    name = "code" if key.endswith(CODE_SUFFIX) else spell_key(key).removesuffix("._target_").rpartition(".")[2]
     prefix = next((prefix for prefix in _ENTRY_PREFIXES if key.startswith(prefix)), None)
-    return f"{key.removeprefix(prefix).partition('.')[0]}.{name}".removesuffix("._target_") if prefix else name
+    if prefix is None or key == f"{prefix}{name}.class_path":
+        return name
+    return f"{key.removeprefix(prefix).partition('.')[0]}.{name}"
 
 
 def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
@@ -145,13 +170,16 @@ def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
     """
     present = {key: display_key for key, display_key in display_keys.items() if key in settings} or display_keys
     parts = [
-        (key, display_key, _shorten_value(format_setting_value(settings, key))) for key, display_key in present.items()
+        (key, display_key, _shorten_value(key, format_setting_value(settings, key)))
+        for key, display_key in present.items()
     ]
     return " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
 
 
-def _shorten_value(value: str) -> str:
+def _shorten_value(key: str, value: str) -> str:
     """Shorten a list to its first and last entries, and a long value to its end, since that is where paths differ."""
+    if key in _GROUP_NAME_KEYS or key.endswith(_TARGET_SUFFIXES):
+        return value
     if value.startswith("[") and value.count(",") > 1:
         return f"[{value[1:].split(',')[0]},…,{value[:-1].rpartition(',')[2]}]"
     return value if len(value) <= _MAX_VALUE_CHARS else f"…{value[1 - _MAX_VALUE_CHARS :]}"

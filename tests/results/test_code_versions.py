@@ -44,7 +44,7 @@ def test_only_callbacks_that_affect_training_distinguish_recipes(tmp_path: Path)
     write(tmp_path, 1, overrides=(callback,))
     write(tmp_path, 2, overrides=(callback, "+callbacks.c.affects_training=true"))
     assert group_seeds(tmp_path) == [[0, 1], [2]]
-    assert "c=mine.Class" in group_by_recipe(scan(tmp_path))[1].label
+    assert "c=Class" in group_by_recipe(scan(tmp_path))[1].label
 
 
 def test_different_versions_of_the_package_are_pooled_with_a_warning(tmp_path: Path) -> None:
