@@ -22,6 +22,7 @@ from llama_c4.metrics import formatting
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.final_losses import format_evaluate_command
 from llama_c4.results.labels import spell_key
 from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
@@ -207,7 +208,9 @@ def _describe_selection_bias(ranking: Ranking) -> str:
 
 def _describe_fixed_settings(study: Study) -> str:
     fixed_settings = study.fixed_settings
-    listed_keys = [key for key in IMPORTANT_KEYS if fixed_settings.get(key, "null") != "null"][:10]
+    # The name `custom` is the same for all classes, so only a shared class is held fixed.
+    keys = (k.replace(".name", ".class_path") if fixed_settings.get(k) == "custom" else k for k in IMPORTANT_KEYS)
+    listed_keys = [key for key in keys if fixed_settings.get(key, "null") != "null"][:10]
     sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
     parts = [f"{formatting.format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
     parts += [_format_override(key, fixed_settings[key]) for key in listed_keys]
@@ -222,7 +225,9 @@ def _describe_missing_runs(study: Study) -> str:
         if study.diverging_values
         else ""
     )
-    return f"{len(runs)} of {format_count(len(study.runs), 'run')}: {_format_list(runs)}{diverging}" if runs else "none"
+    text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {_format_list(runs)}{diverging}" if runs else "none"
+    command = format_evaluate_command(study.runs)
+    return f"{text}. Finished runs get their final loss from {_format_code(command)}" if command else text
 
 
 def _describe_cost(study: Study) -> str:

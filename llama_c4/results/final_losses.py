@@ -7,15 +7,21 @@ two differ.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean
 
+from llama_c4.config.formatting import quote_path
+from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.results.code_versions import distinguish_code
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN
+
+_MAX_LISTED_RUNS = 4
 
 
 @dataclass(frozen=True)
@@ -52,7 +58,17 @@ def get_final_loss(run: RunSummary) -> float | None:
         return math.nan
     evaluated = run.evaluated or {}
     is_final_checkpoint = evaluated.get("targets") == run.total_targets  # token counts
+    if run.result.get("status") == "finished" and "update" in evaluated:
+        is_final_checkpoint = evaluated["update"] == run.result.get("update")
     return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
+
+
+def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
+    """Format the command that gives finished runs their missing final loss; empty if no run needs it."""
+    pending = [run for run in runs if run.result.get("status") == "finished" and get_final_loss(run) is None]
+    paths = [quote_path(Path(os.path.relpath(run.place))) for run in pending[:_MAX_LISTED_RUNS]]
+    paths += ["…"] if len(pending) > _MAX_LISTED_RUNS else []
+    return escape_control_characters(f"llama-c4 evaluate {' '.join(paths)}") if paths else ""
 
 
 def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:

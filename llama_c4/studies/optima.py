@@ -23,7 +23,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
 from llama_c4.results.code_versions import list_code_warnings
-from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
+from llama_c4.results.final_losses import RecipeRuns, format_evaluate_command, group_by_recipe
 from llama_c4.results.labels import build_run_labels, find_differing_keys, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
@@ -273,7 +273,11 @@ def _drop_setting(run: RunSummary, key: str) -> RunSummary:
 
 def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeRuns], key: str) -> str:
     if not recipes:
-        return f"--over {key}: no run has a final loss yet. Check their progress with `llama-c4 runs`."
+        command = format_evaluate_command(runs)
+        hint = (
+            f"Evaluate the finished runs with `{command}`" if command else "Check their progress with `llama-c4 runs`"
+        )
+        return f"--over {key}: no run has a final loss yet. {hint}."
     settings = [run.settings for run in runs]
     varying = [
         spell_key(name)

@@ -137,7 +137,7 @@ def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> Loss
     if len(recipes) == 1 and len(paths) > 1 and _have_common_seed(finished_by_path):
         names = [str(path) for path in paths]
         names = [f"{name} again" if name in names[:index] else name for index, name in enumerate(names)]
-        recipes = [RecipeRuns(name, tuple(group)) for name, group in zip(names, finished_by_path, strict=True)]
+        recipes = [RecipeRuns(name, tuple(group)) for name, group in zip(names, finished_by_path, strict=True) if group]
     for recipe in recipes:
         losses_by_seed: dict[str, set[float | None]] = {}
         for run in recipe.runs:

@@ -1,0 +1,44 @@
+"""Studies of runs that lack a final loss say what is missing and how to get it."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.extensions.lab import Lab, open_lab
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def lab(tmp_path: Path, micro_cache: Path, request: pytest.FixtureRequest) -> Iterator[Lab]:
+    with open_lab(tmp_path, micro_cache, request) as opened:
+        yield opened
+
+
+def test_comparing_repeats_of_one_seed_skips_a_folder_that_failed(lab: Lab) -> None:
+    lab.train("run.name=a")
+    lab.train("run.name=b")
+    lab.write("outputs/c/config.yaml", Path("outputs/b/config.yaml").read_text())
+    lab.write("outputs/c/status.json", json.dumps({"state": "failed"}))
+    lab.run("compare", "outputs/a", "outputs/c", "outputs/b")
+    assert "outputs/a vs. outputs/b" in lab.output or "outputs/b vs. outputs/a" in lab.output
+    assert "c (failed" in lab.output
+
+
+def test_finished_runs_without_a_final_loss_get_the_command_that_evaluates_them(lab: Lab) -> None:
+    lab.train("-m", "model.width=4,8", "evaluation.full_at_end=false", "run.output_dir=my runs")
+    commands = set()
+    for args, code in ((["card"], 0), (["response", "--over", "model.width"], 2)):
+        lab.run(*args, "my runs", code=code)
+        commands.update(re.findall(r"`llama-c4 (evaluate [^`]*)`", " ".join(lab.output.split())))
+        assert "llama-c4 evaluate" in " ".join(lab.output.split())
+    (command,) = commands
+    lab.run(*shlex.split(command))
+    assert "llama-c4 evaluate" not in lab.run("card", "my runs")
+    lab.run("response", "my runs", "--over", "model.width")
