@@ -23,6 +23,7 @@ from typing import Any
 from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import CustomClass
 from llama_c4.log import get_logger
@@ -60,6 +61,10 @@ class BoundTarget:
         if not isinstance(result, self.base):
             raise ConfigError(f"{self.subject}: expected {_name_type(self.base)}, but got a {type(result).__name__}.")
         return result
+
+    def build_argument(self, name: str) -> Any:
+        """Return one argument as a call would pass it."""
+        return _build(self.arguments[name])
 
 
 class _Partial:
@@ -223,6 +228,8 @@ def _bind(
             errors.append(f"{assignment}: this argument is set by {reserved[name]}. Remove it.")
             continue
         if name not in parameters and (reason := _check_unlisted(key, name, factory, has_var_kwargs, reserved)):
+            if f"{key}.{name}" in leaves():  # probably set by a file that was written for a built-in choice
+                reason = f"it is a setting of the built-in choices. Remove it with ~{key}.{name}"
             errors.append(f"{assignment}: {label} has no argument {name}; {reason}")
             continue
         try:

@@ -63,6 +63,24 @@ def test_a_custom_model_keeps_the_sizes_and_preset_of_an_experiment() -> None:
     assert (config.model.context_length, config.model.num_parameters) == (256, 4096 * 8)
 
 
+@pytest.mark.parametrize("choice", ["custom", "table"])
+def test_a_selected_model_file_keeps_them_too(tmp_path: Path, choice: str) -> None:
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/table.yaml").write_text("_target_: torch.nn.Embedding")
+    config = compose_config([f"--config-dir={tmp_path}", "experiment=demo", f"model={choice}", *MODEL])
+    assert config == compose_config(["experiment=demo", *MODEL])
+
+
+def test_a_target_replaces_the_settings_of_a_users_experiment(tmp_path: Path, capsys) -> None:
+    (tmp_path / "experiment").mkdir()
+    (tmp_path / "experiment/mine.yaml").write_text("lr_schedule: {warmup_steps: 7, warmup_fraction: null}")
+    overrides = [f"--config-dir={tmp_path}", "experiment=mine", "lr_schedule._target_=my.f"]
+    assert compose_config(overrides).lr_schedule.init_args == {}
+    assert "lr_schedule.warmup_steps" in capsys.readouterr().err
+    assert compose_config([*overrides, "lr_schedule=custom"]).lr_schedule.init_args == {"warmup_steps": 7}
+    assert compose_config([*overrides, "lr_schedule=custom", "~lr_schedule.warmup_steps"]).lr_schedule.init_args == {}
+
+
 def test_a_plain_hydra_file_selects_a_model(tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     (tmp_path / "model/table.yaml").write_text("_target_: torch.nn.Embedding\nnum_embeddings: 5\nembedding_dim: 3")

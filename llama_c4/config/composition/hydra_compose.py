@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.custom_sections import complete_custom_sections
+from llama_c4.config.composition.custom_sections import complete_custom_sections, inherit_model_defaults
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import resolve_settings
@@ -45,11 +45,7 @@ class MergedDefaults:
         files: The files that were read.
     """
 
-    def __init__(self, config: DictConfig, file_log: FileLog, custom_groups: Sequence[str]) -> None:
-        OmegaConf.set_struct(config, False)
-        user_files = [file for file in file_log.loaded if not _is_built_in(file.path) or _names_target(file)]
-        explicit = {key for file in user_files for key in file.settings}
-        complete_custom_sections(config, explicit=explicit, requested=custom_groups)
+    def __init__(self, config: DictConfig, file_log: FileLog) -> None:
         self.choices = {str(group): str(choice) for group, choice in config.hydra.runtime.choices.items()}
         self.files = file_log.loaded
         self._pickled = pickle.dumps(config)  # unpickling is several times as fast as deepcopy
@@ -164,18 +160,18 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
         _merge, request.folders, [group for group in CUSTOM_GROUPS if f"{group}._target_" in request.values]
     )
     try:
-        return merge(groups.values()), {}
+        return merge(list(groups.values())), {}
     except ConfigError as error:
         missing = {key: hint for key, choice in groups.items() if (hint := explain_choice(choice, request.folders))}
         if not missing:
             raise ConfigError(*request.errors, *error.messages) from error
     try:
-        return merge(choice for key, choice in groups.items() if key not in missing), missing
+        return merge([choice for key, choice in groups.items() if key not in missing]), missing
     except ConfigError as error:
         raise ConfigError(*request.errors, *missing.values(), *error.messages) from error
 
 
-def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Iterable[Override]) -> MergedDefaults:
+def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Sequence[Override]) -> MergedDefaults:
     overrides = [choice.for_hydra for choice in choices]
     cache_key, overrides_text = (*overrides, *folders, *custom_groups), " ".join(overrides)
     if cache_key in _merge_cache and not _merge_cache[cache_key].is_stale():
@@ -206,7 +202,18 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Itera
     _reapply_plugin_files(config, file_log)
     for name in get_fields(RunConfig).keys() - config.keys():  # deselected with ~callbacks
         OmegaConf.update(config, name, {}, force_add=True)
-    _merge_cache[cache_key] = MergedDefaults(config, file_log, custom_groups)
+    OmegaConf.set_struct(config, False)
+    user_files = [file for file in file_log.loaded if not _is_built_in(file.path) or _names_target(file)]
+    explicit = {key for file in user_files for key in file.settings}
+    complete_custom_sections(config, explicit=explicit, requested=custom_groups)
+    other_choices = [choice for choice in choices if choice.key != "model"]
+    selects_model = any(
+        re.search(r"/model'", str(file.defaults)) for file in file_log.loaded if file.group in GLOBAL_GROUPS
+    )
+    if selects_model and len(other_choices) < len(choices) and OmegaConf.select(config, "model.name") == "custom":
+        user_keys = {key for file in user_files if not _is_built_in(file.path) for key in file.settings}
+        inherit_model_defaults(config, _merge(folders, (), other_choices).copy(), user_keys)
+    _merge_cache[cache_key] = MergedDefaults(config, file_log)
     return _merge_cache[cache_key]
 
 

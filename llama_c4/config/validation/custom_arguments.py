@@ -15,7 +15,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.dotted_keys import get_dotted
-from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields, get_variants
+from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields, get_variants, leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.messages import translate_validation_error
@@ -89,7 +89,9 @@ def _fold(section: dict[str, Any], key: str, schema: type, overridden: Collectio
         return
     for name in [name for name in section if name not in get_fields(schema)]:
         value = section.pop(name)
-        if f"{key}.init_args.{name}" not in overridden:
+        if value is None and f"{key}.{name}" in leaves():  # a built-in choice's setting that was unset with ~KEY
+            arguments.pop(name, None)
+        elif f"{key}.init_args.{name}" not in overridden:
             arguments[name] = _merge(arguments.get(name), value)
 
 

@@ -1,6 +1,5 @@
 """Configs that plain Hydra composes from `pkg://llama_c4.conf` give the same runs as our own commands."""
 
-
 import hydra
 import pytest
 from omegaconf import OmegaConf
