@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Iterator
+from typing import Any
 
 import torch
 
@@ -29,9 +30,10 @@ def tabulate_schedule(config: CustomScheduleConfig, *, peak_lr: float, num_updat
         ConfigError: The target is invalid, fails, or gives a rate that is negative or not finite.
     """
     factory = import_target("lr_schedule", config.class_path)
-    first_parameter = next(iter(inspect.signature(factory).parameters), None)
-    is_scheduler, is_class = first_parameter == "optimizer", isinstance(factory, type)
-    reserved = {first_parameter: "the trainer"} if first_parameter and (is_scheduler or not is_class) else {}
+    parameters = list(inspect.signature(factory).parameters)
+    is_scheduler, is_class = "optimizer" in parameters, isinstance(factory, type)
+    supplied = ["optimizer"] if is_scheduler else [] if is_class else parameters[:1]
+    reserved = dict.fromkeys(supplied, "the trainer")
     target = bind_target("lr_schedule", config, reserved=reserved, offered=dict.fromkeys(LENGTH_ARGUMENTS, num_updates))
     with translate_user_errors(target.subject, "the schedule"):
         if is_scheduler:
@@ -55,7 +57,10 @@ def _step_scheduler(target: BoundTarget, peak_lr: float, num_updates: int) -> It
             f"{target.subject}: a schedule can change only the learning rate. Set lr_schedule.cycle_momentum=false."
         )
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=peak_lr)
-    scheduler = target(optimizer)
+    arguments: dict[str, Any] = {"optimizer": optimizer}
+    if "schedulers" in target.arguments:  # SequentialLR's and ChainedScheduler's parts have `_partial_: true`
+        arguments["schedulers"] = [part(optimizer=optimizer) for part in target.build_argument("schedulers")]
+    scheduler = target(**arguments)
     if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
         raise ConfigError(f"{target.subject}: a schedule cannot depend on the loss. Choose one that counts steps.")
     for step in range(num_updates):

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
+from functools import cache
 
 import torch
 from torch import nn
 
-from llama_c4.config.custom_model import bind_model
-from llama_c4.config.custom_model import construct_without_storage as construct_without_storage
-from llama_c4.config.instantiate import translate_user_errors
+from llama_c4.config.custom_model import bind_model, construct_without_storage
+from llama_c4.config.instantiate import import_target, translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import CustomModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.log import get_logger
 from llama_c4.model.custom import CustomModel
@@ -35,6 +36,8 @@ from llama_c4.training_plan import TrainingPlan
 logger = get_logger(__name__)
 
 NUM_SCHEDULE_SAMPLES = 100
+MIN_RELATIVE_LR = 0.1
+"""Below this rate, a class whose default is 1, such as Prodigy, has probably inherited the preset's rate for Adam."""
 
 
 def check_optimizer(config: RunConfig) -> None:
@@ -69,17 +72,29 @@ def build_checked_optimizer(
             continue
         for warning in run_trial(plan, kernel):
             if runtime.ranks.is_rank_zero:
-                logger.warning(warning)
+                _warn_once(warning)
         with translate_user_errors(plan.target.subject, "the constructor"):
             members.append(plan.build(kernel))
     return members[0] if len(members) == 1 else CombinedOptimizer(members)
 
 
+@cache  # a run builds its optimizer twice
+def _warn_once(message: str) -> None:
+    logger.warning(message)
+
+
 def describe_optimizer(config: RunConfig, engine: object, plan: TrainingPlan) -> Iterator[str]:
-    """Yield the lines for the start of a run's log: its parameter groups, and a warning about its schedule."""
+    """Yield the lines for the start of a run's log: its parameter groups, and warnings about its learning rate."""
     if not isinstance(engine, SingleModelEngine):
         return
     yield from _describe_groups(config, engine.model, engine.optimizer)
+    if isinstance(config.optim, CustomOptimConfig) and 0 < config.optim.lr < MIN_RELATIVE_LR:
+        lr_parameter = inspect.signature(import_target("optim", config.optim.class_path)).parameters.get("lr")
+        if lr_parameter is not None and lr_parameter.default == 1:
+            yield (
+                f"warning: optim.lr={config.optim.lr:g}, but the default of {config.optim.class_path} is 1. If it "
+                "adapts its own step size, set optim.lr=1"
+            )
     for member in list_members(engine.optimizer):
         if has_modes(member) and _schedule_decays(config, plan):
             yield (

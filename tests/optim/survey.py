@@ -6,6 +6,7 @@ from several checkpoint files. The survey takes minutes, so CI runs only a few c
 
 from __future__ import annotations
 
+import argparse
 import importlib
 import logging
 import sys
@@ -105,8 +106,11 @@ def list_classes(library: str) -> list[str]:
     ]
 
 
-def main(names: Sequence[str]) -> int:
+def main() -> int:
     """Survey the given libraries or classes, print a table, and return 1 if a class differs or crashes."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", help="libraries or class paths (default: all three libraries)")
+    names = parser.parse_args().names
     warnings.simplefilter("ignore")
     logging.disable(logging.INFO)
     counts: dict[str, Counter[str]] = {}
@@ -122,4 +126,4 @@ def main(names: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

@@ -48,6 +48,13 @@ def test_a_torch_scheduler_receives_the_length_of_the_run():
     )
 
 
+def test_schedulers_can_be_combined():
+    linear = "{_target_:torch.optim.lr_scheduler.LinearLR,_partial_:true,start_factor:0.5,total_iters:2}"
+    decay = "{_target_:torch.optim.lr_scheduler.ExponentialLR,_partial_:true,gamma:0.5}"
+    lrs = compute_lrs("torch.optim.lr_scheduler.SequentialLR", f"schedulers=[{linear},{decay}]", "milestones=[2]")
+    assert lrs == pytest.approx([0.25, 0.375, *(0.5**k for k in range(1, 9))])
+
+
 @pytest.mark.slow
 def test_a_transformers_schedule_matches_a_plain_loop():
     transformers = pytest.importorskip("transformers")
@@ -58,6 +65,7 @@ def test_a_transformers_schedule_matches_a_plain_loop():
         optimizer.step()
         scheduler.step()
     assert compute_lrs("transformers.get_cosine_schedule_with_warmup", "num_warmup_steps=3") == expected
+    assert compute_lrs("transformers.get_scheduler", "init_args.name=cosine", "num_warmup_steps=3") == expected
 
 
 @pytest.mark.parametrize(
