@@ -26,6 +26,7 @@ from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.checkpoint.weights import StoredWeights
+    from llama_c4.config.schema import RunConfig
     from llama_c4.evaluation.validation import ValidationResult
     from llama_c4.evaluation.validator import Validator
     from llama_c4.launch.settings.schema import LaunchConfig
@@ -159,7 +160,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     line = _format_result(result, run.path, "weights only" if checkpoint is None else str(checkpoint.position), scope)
     print(line, flush=True)
     if evaluations_file is not None and checkpoint is not None:
-        record = _build_record(result, checkpoint, config.evaluation.batch_size, scope, cache.identity)
+        record = _build_record(result, checkpoint, config, scope, cache.identity)
         append_json_line(evaluations_file, to_strict(record))
         if model_result is not None and worker is None and not is_subset:
             write_validation_sums(evaluations_file.parent, checkpoint.position.update, model_result.sums)
@@ -190,7 +191,7 @@ def _format_result(result: dict[str, Any], path: Path, position: str, scope: str
 
 
 def _build_record(
-    result: dict[str, Any], checkpoint: StoredWeights, batch_size: int, scope: str, cache_identity: str
+    result: dict[str, Any], checkpoint: StoredWeights, config: RunConfig, scope: str, cache_identity: str
 ) -> dict[str, Any]:
     return {
         "kind": "evaluation",
@@ -198,7 +199,8 @@ def _build_record(
         "state": checkpoint.path.name,
         "update": checkpoint.position.update,
         **result,
-        "batch_size": batch_size,
+        "batch_size": config.evaluation.batch_size,
+        "context_length": config.evaluation.context_length or config.model.context_length,
         "cache_identity": cache_identity,
     }
 

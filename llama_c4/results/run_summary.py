@@ -160,11 +160,13 @@ class RunSummary:
         """The result of `llama-c4 evaluate` on the full validation split, for a run that has no final loss.
 
         If there are several results, this is the newest result for the latest checkpoint. Results for individual
-        workers are ignored.
+        workers, or with another sequence length than the run's, are ignored.
         """
         if self.final_loss is not None:
             return None
         evaluations = [r for r in self.evaluations if r.get("scope") == "full" and "worker" not in r and "loss" in r]
+        length = self.settings.get("evaluation.context_length") or self.settings.get("model.context_length")
+        evaluations = [r for r in evaluations if r.get("context_length", length) == length]
         return max(reversed(evaluations), key=lambda record: record.get("update") or 0, default=None)
 
     @property
