@@ -169,7 +169,10 @@ class Llama(LinearHeadModel):
             self.layers = nn.ModuleList(Block(config, attend) for _ in range(config.num_layers))
             self.norm = RMSNorm(config.hidden_size, config.norm_eps)
             self.rotary = RotaryTable(config.context_length, head_size, config.rope_theta)
-        self.to(dtype).to_empty(device=device)
+        for module in self.modules():  # unlike `to_empty`, this also works on fake tensors
+            for name, p in list(module.named_parameters(recurse=False)):
+                setattr(module, name, nn.Parameter(torch.empty(p.shape, device=device, dtype=dtype)))
+        self.rotary.to(dtype).to_empty(device=device)
         if device.type != "meta":
             init_weights(self, seed)
 
