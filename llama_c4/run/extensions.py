@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import bind_target, translate_user_errors
 from llama_c4.config.schema import CallbackConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers
@@ -42,19 +42,12 @@ def check_extensions(config: RunConfig) -> None:
             build_lr_function(config.optim, config.lr_schedule, build_run_plan(config))
         for name, entry in config.aux_losses.items():
             loss = build_aux_loss(name, entry)
-            if "logits" in loss.inputs and config.runtime.loss == "chunked":
+            if loss.needs_logits and config.runtime.loss == "chunked":
                 raise ConfigError(
                     f"{loss.subject}: needs all logits, which runtime.loss=chunked avoids. Set runtime.loss=auto."
                 )
         for name, callback_config in config.callbacks.items():
-            named = _build_callback(name, callback_config)
-            subject = f"callbacks.{name}._target_={callback_config.class_path}"
-            parameters = [torch.zeros(())]
-            try:
-                with translate_user_errors(subject, "saving and loading its initial state"):
-                    named.restore_state(named.encode_state(parameters), parameters)
-            except TrainingError as error:
-                raise ConfigError(str(error)) from error
+            _build_callback(name, callback_config)
 
 
 def build_callback_runner(
@@ -64,6 +57,7 @@ def build_callback_runner(
     progress: Progress,
     folder: Path,
     log_record: Callable[[Record], None],
+    log: Callable[[str], None],
 ) -> CallbackRunner | None:
     """Build the callbacks, and add the auxiliary losses to the engine's loss. Return None if there are neither.
 
@@ -95,7 +89,7 @@ def build_callback_runner(
             with fork_global_generators(seed, f"callback {name}", device=runtime.device):
                 callbacks.append(_build_callback(name, entry))
     context = TrainingContext(config, folder, model, engine.optimizer, shared.plan.num_updates, runtime.ranks.rank)
-    return CallbackRunner(callbacks, context, engine, progress, seed=seed, log_record=log_record)
+    return CallbackRunner(callbacks, context, engine, progress, seed=seed, log_record=log_record, log=log)
 
 
 def _build_callback(name: str, config: CallbackConfig) -> NamedCallback:

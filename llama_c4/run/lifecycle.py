@@ -154,7 +154,7 @@ class Run:
         self._header = build_checkpoint_header(config, shared, self.environment)
         components = build_components(engine, self.progress, stream, self.logger, recorder)
         self.callbacks = build_callback_runner(
-            config, shared, engine, self.progress, folder.path, self.logger.log_record
+            config, shared, engine, self.progress, folder.path, self.logger.log_record, self.logger.message
         )
         if self.callbacks is not None:
             components.add_observer(CALLBACKS_COMPONENT, self.callbacks)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 import pickle
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -27,6 +27,8 @@ from llama_c4.runtime.torch_modes import full_precision, preserve_buffers
 
 TOLERANCE, AUTOCAST_TOLERANCE = 1e-4, 3e-2
 """Relative change of the logits that is attributed to rounding, in full precision and in bfloat16."""
+MAX_PADDING = 256
+"""Extra logits that count as padding of the vocabulary, even if they exceed a tenth of it."""
 ALLOW_NONCAUSAL = "allow_noncausal"
 """Attribute with which a module declares that it is slightly non-causal by design. The error becomes a warning."""
 FIRST_ORDER_DYNAMICS = frozenset({"norms", "singular_values", "gradients", "updates", "token_losses"})
@@ -61,6 +63,7 @@ class _ModelCheck:
     def run(self) -> Iterator[str]:
         self._check_parameters()
         self._check_passes()
+        yield from self._check_output()
         self._prepare_comparisons()
         yield from self._check_causality()
         yield from self._check_evaluation_mode()
@@ -116,6 +119,25 @@ class _ModelCheck:
         length = self._config.evaluation.context_length or self._config.model.context_length
         with translate_user_errors(self.subject, f"a validation pass on token ids of shape [1, {length}]"):
             self._compute_logits(self._draw_tokens(1, length), training=False)
+
+    def _check_output(self) -> Iterator[str]:
+        """Look for mistakes that train without an error: an unused loss term, probabilities, a wrong vocabulary."""
+        with self._runtime.autocast(), preserve_buffers(self._model):
+            output = self._model.train().module(self._tokens)
+        logits = self._model.extract_logits(self._tokens, output).detach().float()
+        parts = output if isinstance(output, Mapping) else getattr(output, "__dict__", {})
+        parts = dict(enumerate(output)) if isinstance(output, tuple | list) else parts
+        for key, part in parts.items() if not self._config.aux_losses else ():
+            if isinstance(part, Tensor) and part.dim() == 0 and part.requires_grad:
+                yield (
+                    f"output [{key!r}] looks like a loss, but only the cross-entropy is trained. To add it, set "
+                    "+aux_losses.NAME._target_ to a function that takes `outputs` and returns that term."
+                )
+        vocab_size, width = self._config.model.vocab_size, logits.shape[-1]
+        if width > vocab_size + max(MAX_PADDING, vocab_size // 10):
+            yield f"it has {width} logits for model.vocab_size={vocab_size}. Pass ${{model.vocab_size}} to the model."
+        if bool((logits >= 0).all() and ((logits.sum(-1) - 1).abs() < 0.01).all()):
+            yield "the output looks like probabilities, but is used as logits. Remove the final softmax."
 
     @torch.no_grad()
     def _prepare_comparisons(self) -> None:

@@ -21,12 +21,12 @@ from llama_c4.config.instantiate import bind_target, import_target, translate_us
 from llama_c4.config.schema import CustomClass
 from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.model.compiled import can_run_compiled
-from llama_c4.model.custom import unwrap_model
+from llama_c4.model.custom import CustomModel, unwrap_model
 from llama_c4.model.ops.cross_entropy import cross_entropy_from_logits
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 from llama_c4.trainer.callback import Callback, TrainingContext
 
-INPUTS = ("logits", "targets", "tokens", "model", "step")
+INPUTS = ("logits", "outputs", "targets", "tokens", "model", "step")
 """The values that an auxiliary loss can request, by naming its parameters after them."""
 
 
@@ -42,6 +42,11 @@ class AuxLoss:
     subject: str
     function: Callable[..., Any]
     inputs: tuple[str, ...]
+
+    @property
+    def needs_logits(self) -> bool:
+        """Whether the model's whole output must be computed."""
+        return "logits" in self.inputs or "outputs" in self.inputs
 
 
 def build_aux_loss(name: str, config: CustomClass) -> AuxLoss:
@@ -98,9 +103,9 @@ class AuxLosses(Callback):
         self._losses, self._model = losses, model
         self._cross_entropy = cross_entropy
         self._compiled_model = compile_for_shape(
-            lambda tokens: model(tokens), shape=micro_batch_shape, mode=compile_mode, fullgraph=False
+            lambda tokens: unwrap_model(model)(tokens), shape=micro_batch_shape, mode=compile_mode, fullgraph=False
         )
-        self._needs_logits = any("logits" in loss.inputs for loss in losses.values())
+        self._needs_logits = any(loss.needs_logits for loss in losses.values())
         self._step = 1
         self._means: dict[str, Tensor] = {}
 
@@ -108,7 +113,10 @@ class AuxLosses(Callback):
         """Return a scalar with the value of the summed cross-entropy and the gradient of the whole objective."""
         inputs = {"targets": targets, "tokens": tokens, "model": unwrap_model(self._model), "step": self._step}
         if self._needs_logits:
-            logits = (self._compiled_model if can_run_compiled(self._model) else self._model)(tokens)
+            forward = self._compiled_model if can_run_compiled(self._model) else unwrap_model(self._model)
+            logits = inputs["outputs"] = forward(tokens)
+            if isinstance(self._model, CustomModel):
+                logits = self._model.extract_logits(tokens, logits)
             inputs["logits"] = logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
             total = cross_entropy_from_logits(logits, targets).sum()
         else:

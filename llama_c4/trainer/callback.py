@@ -24,8 +24,9 @@ class TrainingContext:
         optimizer: The optimizer.
         total_steps: The number of optimizer steps of the whole run.
         rank: The data-parallel rank. Only callbacks with `affects_training` run on ranks other than 0.
+        is_resumed: Whether this process continues from a checkpoint.
         step: The one-based number of the current or just finished update. In `on_train_start`, the number of finished
-            updates, which is 0 unless the run resumes.
+            updates.
         tokens: The current micro-batch's input ids, [B, T]; None outside a micro-batch.
         targets: Its next-token labels, [B, T], with -100 for padding; None outside a micro-batch.
         metrics: In `on_update_end`, the update's `loss`, `grad_norm` and `lr`. In `on_validation_end` and
@@ -38,6 +39,7 @@ class TrainingContext:
     optimizer: torch.optim.Optimizer
     total_steps: int
     rank: int = 0
+    is_resumed: bool = False
     step: int = 0
     tokens: Tensor | None = None
     targets: Tensor | None = None
@@ -45,23 +47,25 @@ class TrainingContext:
     logged: dict[str, tuple[float, float]] = field(default_factory=dict, repr=False)
     """Metric name → (weighted sum, total weight) of the values that have not been written yet."""
 
-    def log(self, metrics: Mapping[str, SupportsFloat], *, weight: float = 1.0) -> None:
+    def log(
+        self, metrics: Mapping[str, SupportsFloat] | str, value: SupportsFloat | None = None, *, weight: float = 1.0
+    ) -> None:
         """Log numbers or one-element tensors to metrics.jsonl, W&B and TensorBoard, under the callback's name.
 
+        Pass a mapping, or a name and a value.
         Values that are logged several times in one update, such as once per micro-batch, are averaged with `weight`.
 
         Raises:
             ValueError: A name is reserved, or a value is not a single number.
         """
-        if not isinstance(metrics, Mapping):
-            raise ValueError('run.log expects a mapping, as in run.log({"name": value})')
-        for name, value in metrics.items():
+        values: Mapping[str, Any] = metrics if isinstance(metrics, Mapping) else {metrics: value}
+        for name, item in values.items():
             if not isinstance(name, str) or name in ("kind", "update", "targets"):
                 raise ValueError(f"run.log: expected a string other than kind, update and targets, but got {name!r}")
             try:
-                number = float(value.detach() if isinstance(value, Tensor) else value)
+                number = float(item.detach() if isinstance(item, Tensor) else item)
             except (TypeError, ValueError, RuntimeError):
-                raise ValueError(f"run.log: expected a single number for {name}, but got {value!r:.60}") from None
+                raise ValueError(f"run.log: expected a single number for {name}, but got {item!r:.60}") from None
             total, total_weight = self.logged.get(name, (0.0, 0.0))
             self.logged[name] = total + weight * number, total_weight + weight
 
@@ -74,7 +78,7 @@ class Callback:
     """
 
     def on_train_start(self, run: TrainingContext) -> None:
-        """Run whenever training starts or resumes, after `load_state_dict`."""
+        """Run whenever training starts or resumes. On resume, `load_state_dict` follows, so initialize state here."""
 
     def on_update_start(self, run: TrainingContext) -> None:
         """Run before an update's first micro-batch."""

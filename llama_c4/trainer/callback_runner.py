@@ -15,7 +15,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.window import StepOutcome
-from llama_c4.optim.state_encoding import StateCodec, UnsupportedState
+from llama_c4.optim.state_encoding import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.trainer.callback import Callback, TrainingContext
 from llama_c4.trainer.optimizer_step import SingleModelEngine
@@ -90,19 +90,48 @@ class CallbackRunner:
         *,
         seed: int,
         log_record: Callable[[Record], None],
+        log: Callable[[str], None],
     ) -> None:
         self._callbacks = [(named, dataclasses.replace(context, logged={})) for named in callbacks]
         self._engine, self._progress, self._seed = engine, progress, seed
         self._context_length, self._device = context.config.model.context_length, next(engine.model.parameters()).device
-        self._log_record = log_record
+        self._log_record, self._log = log_record, log
+        self._saved: Mapping[str, Any] = {}
+        # Numbers such as dropout rates. Attributes that callbacks add later are their own.
+        self._module_settings = [
+            (module, key)
+            for module in engine.model.modules()
+            for key, value in vars(module).items()
+            if type(value) is float
+        ]
         self._started_update = 0
         if hooked := [named for named in callbacks if named.find_method("on_before_optimizer_step")]:
             engine.before_optimizer_step = lambda update: self._call("on_before_optimizer_step", update.number)
             engine.hook_modifies_gradients = any(named.affects_training for named in hooked)
 
     def start_training(self) -> None:
-        """Notify the callbacks that training starts or resumes."""
+        """Call `on_train_start`, and then restore the saved states, which replace whatever that call initialized.
+
+        Raises:
+            TrainingError: A callback's state cannot be saved.
+        """
+        for _, context in self._callbacks:
+            context.is_resumed = self._progress.sequences > 0
         self._call("on_train_start", self._progress.update)
+        parameters = list(self._engine.model.parameters())
+        for named, context in self._callbacks:
+            entry = self._saved.get(named.name)
+            if entry is None or entry["class_path"] != named.class_path:
+                named.encode_state(parameters)  # fails now instead of at the first checkpoint
+                continue
+            named.restore_state(entry["state"], parameters)
+            context.logged = {name: tuple(sums) for name, sums in entry["logged"].items()}
+            if not _is_same_state(named.encode_state(parameters), entry["state"]):
+                self._log(
+                    f"warning: callbacks.{named.name}: state_dict() differs from the state that was just loaded. "
+                    "load_state_dict is called after on_train_start, and must restore everything."
+                )
+        self._saved = {}
         if self._started_update <= self._progress.update:  # otherwise, the pending values belong to the current update
             self._write_records()
 
@@ -185,6 +214,7 @@ class CallbackRunner:
         return {
             **{name: _fingerprint(values, reads_values) for name, values in tensors.items()},
             "buffers": _fingerprint(list(model.buffers()), reads_values=False),
+            "modules' attributes": [repr(vars(module).get(key)) for module, key in self._module_settings],
             "requires_grad flags": [p.requires_grad for p in parameters],
             "optimizer's hyperparameters": [
                 {key: value for key, value in group.items() if isinstance(value, float | int | tuple)}
@@ -213,13 +243,21 @@ class CallbackRunner:
         return {"started_update": self._started_update, "callbacks": entries}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the callbacks that the checkpoint has. Callbacks may be added and removed when a run resumes."""
-        self._started_update = state["started_update"]
-        for named, context in self._callbacks:
-            entry = state["callbacks"].get(named.name)
-            if entry is not None and entry["class_path"] == named.class_path:
-                named.restore_state(entry["state"], list(self._engine.model.parameters()))
-                context.logged.update({name: tuple(sums) for name, sums in entry["logged"].items()})
+        """Keep a saved state for `start_training`. Callbacks may be added and removed when a run resumes."""
+        self._started_update, self._saved = state["started_update"], state["callbacks"]
+
+
+def _is_same_state(first: Any, second: Any) -> bool:
+    """Compare two encoded states. NaN equals NaN."""
+    if isinstance(first, Tensor) and isinstance(second, Tensor):
+        return first.shape == second.shape and bool(first.cpu().isclose(second.cpu().to(first.dtype), 0, 0, True).all())
+    if isinstance(first, dict) and isinstance(second, dict):
+        if first.get(KIND) in ("set", "frozenset"):  # their order differs between processes
+            return first[KIND] == second.get(KIND)
+        return first.keys() == second.keys() and all(_is_same_state(first[key], second[key]) for key in first)
+    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
+        return len(first) == len(second) and all(map(_is_same_state, first, second))
+    return repr(first) == repr(second)
 
 
 def _fingerprint(tensors: Sequence[Tensor], reads_values: bool) -> list[Any]:

@@ -17,7 +17,7 @@ def test_page_is_current(name):
 def test_every_setting_has_a_description():
     page = (REFERENCE_DIR / "settings.md").read_text(encoding="utf-8")
     described = set(re.findall(r"^\| `([\w.]+)` \| [^|]", page, re.MULTILINE))
-    assert set(leaves()) - described == set()
+    assert {key.replace(".class_path", "._target_") for key in leaves()} - described == set()
 
 
 def test_every_command_has_a_section_and_every_argument_a_description():

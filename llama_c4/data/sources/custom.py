@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Generator, Iterable
 from typing import Protocol, final, runtime_checkable
 
-from llama_c4.config.instantiate import bind_target
+from llama_c4.config.instantiate import bind_target, import_target
 from llama_c4.config.schema import CustomDataConfig
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
 
@@ -41,5 +42,9 @@ class CustomCorpus:
 
     def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
-        corpus: Corpus = bind_target("data", self._data, base=Corpus)()
-        yield from parse_documents(({"text": text} for text in corpus.texts(split)), split, read_progress)
+        factory = import_target("data", self._data.class_path, base=Corpus)
+        if not isinstance(factory, type) and "split" in inspect.signature(factory).parameters:  # a generator function
+            texts = bind_target("data", self._data, reserved={"split": "llama-c4 prepare"})(split=split)
+        else:
+            texts = bind_target("data", self._data, base=Corpus)().texts(split)
+        yield from parse_documents(({"text": text} for text in texts), split, read_progress)

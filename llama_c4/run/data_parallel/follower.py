@@ -38,7 +38,9 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
         TrainingError: Training failed, or another rank has exited.
     """
     ranks, progress = shared.runtime.ranks, Progress()
-    callbacks = build_callback_runner(config, shared, engine, progress, folder, _NullLogger().log_record)
+    callbacks = build_callback_runner(
+        config, shared, engine, progress, folder, lambda record: None, lambda message: None
+    )
     resume_point = ranks.broadcast(None)  # receive rank 0's ResumePoint
     if resume_point.checkpoint is not None:
         state_dicts = read_checkpoint(resume_point.checkpoint).parts

@@ -37,8 +37,8 @@ SHORTCUTS = {
         "evaluation.subset_blocks=4 evaluation.full_at_end=false"
     ),
     r"(model._target_=my_model.Transformer .*)training.total_tokens=.*": (
-        r"\1 model.num_layers=1 model.width=32 model.mlp_width=64 training.total_tokens=2048 training.epoch_tokens=2048 "
-        "evaluation.full_at_end=false evaluation.subset_blocks=8"
+        r"\1 model.num_layers=1 model.width=32 model.mlp_width=64 training.total_tokens=2048 "
+        "training.epoch_tokens=2048 evaluation.full_at_end=false evaluation.subset_blocks=8"
     ),
     r"total_tokens=131072 training.epoch_tokens=65536": f"total_tokens=16384 training.epoch_tokens=8192 {SHORT}",
     r'^recipe="experiment=demo': f'recipe="experiment=demo {SMALL} lr_schedule.warmup_steps=1',

@@ -251,8 +251,8 @@ def test_python_blocks_parse_and_complete_examples_run(
     tree = ast.parse(text)
     if not isinstance(tree.body[0], ast.Import | ast.ImportFrom):
         return  # a fragment
-    if "@hydra.main" in text:
-        return  # needs its own process and config file; config/test_dict_config.py runs it
+    if document == "extending.md":
+        return  # only definitions; extensions/test_documented_code.py trains with them
     if "outputs/exact" in text:
         request.getfixturevalue("full_batch")
     if "outputs/demo" in text:
@@ -271,10 +271,10 @@ CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:
 SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text and "pkg://" not in text]
 LAUNCHER_FILES = [(document, text) for document, text in blocks("yaml") if text.startswith("defaults: [submitit_")]
 WANDB_SWEEPS = [(document, text) for document, text in blocks("yaml") if text.startswith("program:")]
-APPLICATIONS = [block for block in blocks("yaml") if "pkg://" in block[1]]  # run by config/test_dict_config.py
-PRESETS = [
-    block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES + APPLICATIONS
-]
+APPLICATIONS = [block for block in blocks("yaml") if "pkg://" in block[1]]  # extensions/test_examples.py
+TARGETS = [block for block in blocks("yaml") if "_target_: my_code" in block[1]]  # extensions/test_documented_code.py
+OTHER_FILES = CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES + APPLICATIONS + TARGETS
+PRESETS = [block for block in blocks("yaml") if block not in OTHER_FILES]
 
 
 def test_wandb_sweeps_have_valid_parameters() -> None:

@@ -58,8 +58,31 @@ class Meddler(Callback):
             weight.data.clamp_(-0.03, 0.03)  # .data bypasses the version counter
         elif self.what == "gradients":
             weight.grad.add_(torch.randn_like(weight))
+        elif self.what == "attributes":
+            run.model.norm.eps = 1.0
         else:
             run.optimizer.param_groups[0]["lr"] *= 0.5
+
+
+class Average:
+    """Creates its state in on_train_start. With `forgets`, it does not restore that state."""
+
+    def __init__(self, forgets=False):
+        self.forgets = forgets
+
+    def on_train_start(self, run):
+        self.average = torch.optim.swa_utils.AveragedModel(run.model)
+
+    def on_update_end(self, run):
+        self.average.update_parameters(run.model)
+        run.log("norm", sum(p.norm() for p in self.average.parameters()))
+
+    def state_dict(self):
+        return self.average.state_dict()
+
+    def load_state_dict(self, state):
+        if not self.forgets:
+            self.average.load_state_dict(state)
 
 
 class Misspelled:
@@ -101,6 +124,26 @@ class Learnable(nn.Linear):
 
     def forward(self, logits):
         return logits.mean()
+
+
+class Routed(nn.Embedding):
+    """A bigram model that also returns a loss term, too many logits or probabilities."""
+
+    def __init__(self, vocab_size, extra=0, softmax=False):
+        super().__init__(vocab_size, vocab_size + extra)
+        self.softmax = softmax
+
+    def forward(self, tokens):
+        logits = super().forward(tokens)
+        return {"logits": logits.softmax(-1) if self.softmax else logits, "aux_loss": self.weight.square().mean()}
+
+
+def router_loss(outputs):
+    return outputs["aux_loss"]
+
+
+def generate_texts(split, count):
+    yield from (f"{split} {number}" for number in range(count))
 
 
 def detached(logits):

@@ -76,6 +76,23 @@ def test_validation_never_includes_an_auxiliary_loss(micro):
     assert reported[1] == pytest.approx(reported[0], rel=1e-12) and len(reported[0]) == 5
 
 
+@pytest.mark.slow
+def test_a_loss_that_the_model_returns_is_trained_or_reported_as_unused(micro):
+    base = [*(o for o in micro if not o.startswith("model")), *SGD, "model.context_length=16"]
+    logs, weights = {}, {}
+    router = f"aux_losses.router._target_={PLUGINS}.router_loss"
+    cases = {"unused": [], "used": [router], "odd": [router, "model.extra=300", "model.softmax=true"]}
+    for name, overrides in cases.items():
+        config = compose_config([*base, f"model._target_={PLUGINS}.Routed", f"run.name={name}", *overrides])
+        assert run_training(config) == 0
+        folder = Path(config.run.output_dir) / name
+        logs[name], weights[name] = (folder / "run.log").read_text(), final_parts(folder)["engine"]["model"]["weight"]
+    assert "['aux_loss']" in logs["unused"] and "warning" not in logs["used"]
+    assert "364 logits" in logs["odd"] and "softmax" in logs["odd"]
+    shrinkage = (weights["used"].norm() / weights["unused"].norm()).item()
+    assert shrinkage == pytest.approx((1 - 0.1 * 2 / 64**2) ** 3, abs=1e-6)
+
+
 def test_a_per_token_loss_ignores_padding():
     model = torch.nn.Embedding(5, 5).double()
     tokens, targets = torch.tensor([[1, 2]]), torch.tensor([[3, IGNORE_INDEX]])

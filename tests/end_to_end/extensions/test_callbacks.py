@@ -14,6 +14,7 @@ from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 PLUGINS = "tests.end_to_end.extensions.plugins"
 TRACER = f"+callbacks.trace._target_={PLUGINS}.Tracer"
 SHORT = ["training.total_tokens=512", "training.epoch_tokens=256", "logging.log_every=1", "logging.progress=off"]
+SHORT += ["evaluation.batch_size=128"]  # a validation is repeated after a stop, so it must poll only once
 
 
 def meddler(what, *, declared=True):
@@ -24,8 +25,7 @@ def meddler(what, *, declared=True):
 def run(micro):
     def train(name, *overrides, stop_after=None):
         config = compose_config([*micro, *SHORT, f"run.name={name}", *overrides])
-        while run_training(config, stop=StopAt(stop_after)):
-            pass
+        assert any(run_training(config, stop=StopAt(stop_after)) == 0 for _ in range(30))
         return Path(config.run.output_dir) / name
 
     return train
@@ -58,11 +58,25 @@ def test_all_metric_names_reach_the_dashboards():
 def test_callbacks_and_losses_resume_exactly_from_every_stop(run, trainer):
     loss = ["aux_losses.z.weight=0.1", f"aux_losses.z._target_={PLUGINS}.z_loss"]
     overrides = [TRACER, *meddler("gradients"), *loss, f"aux_losses.n._target_={PLUGINS}.NormPenalty", *trainer]
-    overrides += ["evaluation.subset_blocks=2", "evaluation.batch_size=128"]
     whole, stopped = run("whole", *overrides), run("stopped", *overrides, stop_after=3)
     assert len((stopped / "lineage.jsonl").read_text().splitlines()) > 4
     assert_same(final_parts(whole), final_parts(stopped))
     assert records(whole) == records(stopped)
+
+
+@pytest.mark.slow
+def test_state_that_on_train_start_creates_is_restored(run):
+    average = f"callbacks.average._target_={PLUGINS}.Average"
+    whole, stopped = run("whole", average), run("stopped", average, stop_after=6)
+    assert records(whole) == records(stopped) and "callbacks.average" not in (stopped / "run.log").read_text()
+    forgetful = run("forgetful", average, "callbacks.average.forgets=true", stop_after=6)
+    assert "warning: callbacks.average" in (forgetful / "run.log").read_text()
+
+
+def test_state_that_cannot_be_saved_stops_the_run_before_the_first_update(run, tmp_path):
+    with pytest.raises(TrainingError, match=r"state_dict\(\).lock"):
+        run("micro", f"callbacks.a._target_={PLUGINS}.Unsaveable")
+    assert records(tmp_path / "runs/micro") == []
 
 
 @pytest.mark.slow
@@ -75,7 +89,7 @@ def test_an_observer_can_be_added_and_removed_on_resume(run, micro):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", ["weights", "gradients", "hyperparameters"])
+@pytest.mark.parametrize("what", ["weights", "gradients", "attributes", "hyperparameters"])
 def test_changing_the_run_must_be_declared(run, what):
     with pytest.raises(TrainingError, match=rf"{what}.*callbacks\.m\.affects_training=true"):
         run("undeclared", *meddler(what, declared=False))
@@ -99,13 +113,12 @@ def test_data_parallel_ranks_apply_losses_and_callbacks_alike(run, train, micro)
         (f"callbacks.a._target_={PLUGINS}.Misspelled", r"on_update_end\?"),
         (f"callbacks.a._target_={PLUGINS}.Lightning", r"on_train_start\(self, run\)"),
         (f"callbacks.a._target_={PLUGINS}.HalfStateful", "load_state_dict"),
-        (f"callbacks.a._target_={PLUGINS}.Unsaveable", r"state_dict\(\).lock"),
         (f"callbacks.a._target_={PLUGINS}.Meddler", "callbacks.a.what"),
         (f"callbacks.train._target_={PLUGINS}.Tracer", "callbacks.train"),
         ("callbacks.a._target_=llama_c4.Callback", "on_update_end"),
         ("callbacks.a._target_=hydra.experimental.callbacks.LogJobReturnCallback", "hydra.callbacks.a"),
         (f"aux_losses.a._target_={PLUGINS}.Learnable", "parameters"),
-        ("aux_losses.a._target_=torch.nn.MSELoss", "logits, targets"),
+        ("aux_losses.a._target_=torch.nn.MSELoss", "logits, outputs"),
         ("lr_schedule._target_=torch.optim.lr_scheduler.StepLR", "lr_schedule.step_size"),
     ],
 )

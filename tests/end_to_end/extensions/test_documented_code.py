@@ -1,4 +1,4 @@
-"""The Python blocks of docs/extending.md work as written."""
+"""The code blocks of docs/extending.md work as written."""
 
 import re
 import sys
@@ -6,19 +6,31 @@ import sys
 import pytest
 
 import llama_c4
+from llama_c4.data.sources.custom import CustomCorpus
+from llama_c4.data.sources.documents import ReadProgress
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import records
 
 
+def test_a_generator_function_is_a_data_source():
+    data = llama_c4.compose("data._target_=tests.end_to_end.extensions.plugins.generate_texts", "data.count=2").data
+    documents = CustomCorpus(data).documents("validation", ReadProgress())
+    assert [document.text for document in documents] == [b"validation 0", b"validation 1"]
+
+
 @pytest.mark.slow
 def test_the_documented_model_source_and_schedule_train(tmp_path, monkeypatch):
-    blocks = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/extending.md").read_text(), re.DOTALL | re.MULTILINE)
-    (tmp_path / "my_code.py").write_text("\n\n".join(blocks))
+    page = (ROOT / "docs/extending.md").read_text()
+    (tmp_path / "conf/model").mkdir(parents=True)
+    for name, language in {"my_code.py": "python", "conf/model/mine.yaml": "yaml"}.items():
+        blocks = re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+        (tmp_path / name).write_text("\n\n".join(blocks))
     texts = [" ".join(f"{number * word * 7919 % 99991:x}" for word in range(100)) for number in range(40)]
     (tmp_path / "texts.csv").write_text("\n".join(["text", *texts]))
     monkeypatch.chdir(tmp_path)
     overrides = [
-        "model._target_=my_code.LayerNormLlama", "model.hidden_size=8", "model.context_length=16", "model.vocab_size=280", "data._target_=my_code.Table", "data.file=texts.csv", "data.prepare_processes=1",
+        "--config-dir=conf", "model=mine", "model.hidden_size=8", "model.context_length=16",
+        "model.vocab_size=280", "data._target_=my_code.Table", "data.file=texts.csv", "data.prepare_processes=1",
         "lr_schedule._target_=my_code.inverse_sqrt", "lr_schedule.warmup_steps=2", "optim.lr=0.01", "runtime=cpu",
         "training.total_updates=4", "training.epoch_updates=4", "training.batch_tokens=64", "logging.log_every=1",
     ]  # fmt: skip
