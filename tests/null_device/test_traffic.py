@@ -37,3 +37,13 @@ def test_generated_kernel_counts_only_the_bytes_that_it_accesses(device: Callabl
         64 * (3 * number + index),
         2 * 1024 * 64 * number + 64 * number,
     ]
+
+
+def test_a_20m_update_stays_within_its_traffic_and_memory(device: Callable[..., str]) -> None:
+    script = (
+        "import torch; from llama_c4.benchmark.traffic import main; main(['model=20m', 'data=markov', 'runtime=gpu']);"
+        "print(torch.cuda.max_memory_allocated())"
+    )
+    *_, totals, _, peak_bytes = device("-c", script).splitlines()
+    assert totals.endswith("all") and 100 < float(totals.split()[0]) <= 135  # GB
+    assert 8 * 2**30 < int(peak_bytes) <= 12 * 2**30
