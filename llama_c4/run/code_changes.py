@@ -154,6 +154,8 @@ def record_run_code(config: RunConfig, folder: Path) -> dict[str, str]:
             raise CheckpointError(_describe_changes([folder], changes, RESTART_HINT))
         if upgrades := find_library_changes(versions, snapshots):
             logger.warning(f"{folder}: resuming with other library versions: {', '.join(upgrades)}")
+        # A run that recorded no code may have started with other code. Only run.code_change=accept vouches for it.
+        snapshots = {key: s for key, s in snapshots.items() if key in versions or not s.affects_training}
     add_versions(folder, snapshots, replace=not is_resumed)
     if importers := {name for s in snapshots.values() if s.affects_training for name in s.unbounded_importers}:
         logger.warning(

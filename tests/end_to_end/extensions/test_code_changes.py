@@ -145,6 +145,10 @@ def test_a_run_without_a_record_resumes(lab: Lab) -> None:
     shutil.rmtree(RUN / "code")
     lab.train("run.name=a")
     assert json.loads((RUN / "lineage.jsonl").read_text().splitlines()[-1])["update"] > 0
+    lab.train("run.name=b", "runtime.seed=1")
+    assert count_seeds(lab) == [1, 1] and "code=unrecorded" in lab.output  # it may have started with other code
+    lab.train("run.name=a", "run.on_finished=skip", ACCEPT)
+    assert count_seeds(lab) == [2]
 
 
 def test_observers_and_library_upgrades_are_recorded_without_blocking(lab: Lab) -> None:
