@@ -3,6 +3,6 @@ name: custom
 _target_: ???
 class_path: ${._target_}
 init_args: {}
-lr: ???
+lr: ${preset.lr}
 weight_decay: 0.0
 grad_clip: 1.0

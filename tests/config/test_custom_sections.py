@@ -103,6 +103,10 @@ def test_schedule_free_selects_a_constant_schedule_unless_another_is_chosen() ->
     assert compose_config(["optim=schedule_free", "lr_schedule=wsd"]).lr_schedule.name == "wsd"
 
 
+def test_selecting_the_custom_optimizer_is_optional() -> None:
+    assert compose_config(["optim=custom", "optim._target_=a.B"]) == compose_config(["optim._target_=a.B"])
+
+
 def test_a_data_target_does_not_use_the_default_cache() -> None:
     config = compose_config(["data._target_=my.Texts", "data.column=text"])
     assert config == compose_config(["data=custom", "data.class_path=my.Texts", "data.init_args.column=text"])
