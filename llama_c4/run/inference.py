@@ -257,5 +257,10 @@ def open_run(
         config, local_config = (load_config(folder, args) for args in override_lists)
         weights = Weights(path=file, weights=read_weights_file(file, config.model), workers={})
     local_config = resolve_stored_model(local_config, weights.path, overrides, trust_code=trust_code, strict=strict)
+    if names := [f"callbacks.{name}" for name, callback in config.callbacks.items() if callback.affects_training]:
+        logger.warning(
+            f"{weights.path}: the model is built without {', '.join(names)}. Changes to weights and buffers are in the "
+            "checkpoint, but hooks and replaced modules are not."
+        )
     runtime = build_runtime(local_config.runtime)
     return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime))

@@ -21,6 +21,7 @@ from llama_c4.trainer.callback import Callback, TrainingContext
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Progress, Update
 
+_AFTER_VALIDATION = ("on_validation_end", "on_train_end")
 _INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Element size in bytes → the integer type of that size."""
 
@@ -96,6 +97,7 @@ class CallbackRunner:
         self._engine, self._progress, self._seed = engine, progress, seed
         self._context_length, self._device = context.config.model.context_length, next(engine.model.parameters()).device
         self._log_record, self._log = log_record, log
+        self._model = engine.model  # reading `engine.model` again would select the training weights
         self._saved: Mapping[str, Any] = {}
         # Numbers such as dropout rates. Attributes that callbacks add later are their own.
         self._module_settings = [
@@ -118,7 +120,7 @@ class CallbackRunner:
         for _, context in self._callbacks:
             context.is_resumed = self._progress.sequences > 0
         self._call("on_train_start", self._progress.update)
-        parameters = list(self._engine.model.parameters())
+        parameters = list(self._model.parameters())
         for named, context in self._callbacks:
             entry = self._saved.get(named.name)
             if entry is None or entry["class_path"] != named.class_path:
@@ -172,7 +174,10 @@ class CallbackRunner:
         for named, context in self._callbacks:
             if (method := named.find_method(event)) is None:
                 continue
-            self._engine.use_training_weights()
+            if event in _AFTER_VALIDATION and not named.affects_training:
+                self._engine.evaluation_model()  # selects the weights that the validation record describes
+            else:
+                self._engine.use_training_weights()
             context.step, context.metrics = step, dict(metrics or {})
             context.tokens, context.targets = (None, None) if batch is None else (batch.tokens, batch.targets)
             purpose = f"callback {named.name} {event}"
@@ -192,7 +197,7 @@ class CallbackRunner:
         Args:
             reads_values: Also detect writes through `.data`, which costs two passes over the weights.
         """
-        modes = [(module, module.training) for module in self._engine.model.modules()]
+        modes = [(module, module.training) for module in self._model.modules()]
         before = self._describe_state(reads_values)
         yield
         for module, is_training in modes:
@@ -205,7 +210,7 @@ class CallbackRunner:
             )
 
     def _describe_state(self, reads_values: bool) -> dict[str, Any]:
-        model, groups = self._engine.model, self._engine.optimizer.param_groups
+        model, groups = self._model, self._engine.optimizer.param_groups
         parameters = list(model.parameters())
         tensors: dict[str, Sequence[Tensor]] = {
             "weights": parameters,
@@ -235,7 +240,7 @@ class CallbackRunner:
         entries = {
             named.name: {
                 "class_path": named.class_path,
-                "state": named.encode_state(list(self._engine.model.parameters())),
+                "state": named.encode_state(list(self._model.parameters())),
                 "logged": {name: list(sums) for name, sums in context.logged.items()},
             }
             for named, context in self._callbacks

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.checkpoint.format import CorruptCheckpointError
+from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import preserve_buffers
@@ -72,7 +73,16 @@ class FullBatchEngine(SingleModelEngine):
         self.micro_batches = MicroBatchRecords(num_micro_batches, device=runtime.device)
 
     def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return a micro-batch's loss sum and gradients (None for unused parameters), valid until the next call."""
+        """Return a micro-batch's loss sum and gradients (None for unused parameters), valid until the next call.
+
+        Raises:
+            TrainingError: A parameter has a hook that this engine would skip.
+        """
+        if any(p._post_accumulate_grad_hooks for p in self._parameters):
+            raise TrainingError(
+                "trainer=full_batch sums gradients outside p.grad, so register_post_accumulate_grad_hook would never "
+                "fire. Use register_hook, or a callback's on_before_optimizer_step."
+            )
         loss_sum = self.compute_loss(batch)
         return loss_sum.detach(), torch.autograd.grad(loss_sum, self._parameters, allow_unused=True)
 

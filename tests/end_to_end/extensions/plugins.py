@@ -85,6 +85,16 @@ class Average:
             self.average.load_state_dict(state)
 
 
+class Saver:
+    def on_train_end(self, run):
+        torch.save(run.model.state_dict(), run.folder / "saved.pt")
+
+
+class GradientHook:
+    def on_train_start(self, run):
+        next(run.model.parameters()).register_post_accumulate_grad_hook(lambda p: run.log("fired", 1))
+
+
 class Misspelled:
     def on_update_ends(self, run): ...
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import llama_c4
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.metrics.scalars import select_scalars
@@ -77,6 +78,31 @@ def test_state_that_cannot_be_saved_stops_the_run_before_the_first_update(run, t
     with pytest.raises(TrainingError, match=r"state_dict\(\).lock"):
         run("micro", f"callbacks.a._target_={PLUGINS}.Unsaveable")
     assert records(tmp_path / "runs/micro") == []
+
+
+@pytest.mark.slow
+def test_an_observer_gets_the_evaluation_weights_at_the_end(run):
+    folder = run("micro", "optim=schedule_free", f"callbacks.a._target_={PLUGINS}.Saver", TRACER)
+    saved = torch.load(folder / "saved.pt")
+    torch.testing.assert_close(saved, llama_c4.load(folder).model.state_dict(), rtol=0, atol=0)
+    assert not torch.equal(saved["norm.weight"], final_parts(folder)["engine"]["model"]["norm.weight"])
+    assert_same(final_parts(folder)["engine"], final_parts(run("plain", "optim=schedule_free"))["engine"])
+
+
+@pytest.mark.slow
+def test_a_gradient_hook_fires_or_is_rejected(run):
+    hook = f"callbacks.hook._target_={PLUGINS}.GradientHook"
+    assert len([row for row in records(run("sync", hook)) if row["kind"] == "hook"]) == 4
+    with pytest.raises(TrainingError, match="register_post_accumulate_grad_hook"):
+        run("full", hook, "trainer=full_batch", "data.fixed_tokens=128")
+
+
+@pytest.mark.slow
+def test_loading_warns_that_a_callback_is_not_applied(run, capsys):
+    folder = run("micro", *meddler("attributes"))
+    capsys.readouterr()
+    llama_c4.load(folder)
+    assert "callbacks.m" in capsys.readouterr().err
 
 
 @pytest.mark.slow
