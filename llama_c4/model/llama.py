@@ -234,9 +234,12 @@ def build_model(
     config: LlamaConfig,
     *,
     seed: int | Sequence[int],
+    device: torch.device | str | None = None,
+    dtype: torch.dtype = torch.float32,
     attention: str = "auto",
+    loss: LossImpl = "chunked",
+    products: torch.dtype | None = None,
     num_workers: int | None = None,
-    **options: Any,
 ) -> Llama:
     """Build a Llama with its fast path, without touching the global RNG state. See `Llama` for options and errors.
 
@@ -254,7 +257,7 @@ def build_model(
     if not isinstance(seed, int) and len(seed) != num_workers:
         raise ValueError(f"got {len(seed)} seeds for {num_workers} workers; expected one seed per worker")
     seeds = [seed] * (num_workers or 1) if isinstance(seed, int) else seed
-    model = Llama(config, seed=seeds[0], attention=attention, **options)
+    model = Llama(config, seed=seeds[0], attention=attention, loss=loss, device=device, dtype=dtype, products=products)
     model.fast_path = FusedLlama.for_attention(attention)
     if num_workers is not None:
         add_worker_axis(model, seeds)
