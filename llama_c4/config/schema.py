@@ -75,7 +75,6 @@ def _require_finite(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 IMPORT_PATH = r"^\w+(\.\w+)+$"
-Arguments = Annotated[dict[str, Any], AfterValidator(_require_finite)]
 
 
 @frozen
@@ -84,7 +83,7 @@ class CustomClass:
 
     class_path: str = recipe(pattern=IMPORT_PATH)
     """Import path of the class or function, MODULE.NAME. It is stored as class_path."""
-    init_args: Arguments = recipe()
+    init_args: Annotated[dict[str, Any], AfterValidator(_require_finite)] = recipe()
     """Arguments of the target. Set them next to _target_, or here if a setting of the section has the same name."""
 
 
@@ -225,7 +224,7 @@ class ParamGroupConfig:
     """Weight decay of all parameters in the group. null keeps the optimizer's rule."""
     class_path: str | None = recipe(pattern=IMPORT_PATH, default=None)
     """A second optimizer class, which updates this group."""
-    init_args: Arguments = recipe(default_factory=dict)
+    init_args: Annotated[dict[str, Any], AfterValidator(_require_finite)] = recipe(default_factory=dict)
     """Other options of the group, such as betas or rank, or the arguments of its optimizer. Set them directly in the
     group."""
 
