@@ -263,6 +263,9 @@ class _DataUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         raise UnsupportedState(f"a pickle that refers to {module}.{name}")
 
+    def persistent_load(self, pid: Any) -> Any:
+        raise UnsupportedState("a pickle that refers to an external object")
+
 
 def _check_harmless(data: bytes, path: str) -> None:
     """Raise UnsupportedState if unpickling the bytes, or passing them to `torch.load`, could run code."""
@@ -271,7 +274,7 @@ def _check_harmless(data: bytes, path: str) -> None:
         if data.startswith(b"PK\x03\x04"):
             raise UnsupportedState("an archive that may contain a pickle")
         while True:  # pickles can be concatenated
-            _DataUnpickler(stream).load()
+            _DataUnpickler(stream, encoding="latin1").load()  # decodes every string, so nothing after one is missed
     except UnsupportedState as error:
         raise UnsupportedState(f"{path} is {error}, which could run code when it is loaded") from None
     except Exception:  # the end of the data, or not a pickle: an unpickler would stop here too

@@ -132,6 +132,13 @@ def test_pickle_that_refers_to_code_is_rejected(protocol: int, prefix: bytes) ->
     assert not CALLS
 
 
+@pytest.mark.parametrize("opcodes", [b"Pid\n0", b"U\x02\xc3\xa90"], ids=["persistent id", "non-ASCII string"])
+def test_the_check_does_not_stop_at_opcodes_that_torch_load_reads(opcodes: bytes) -> None:
+    with pytest.raises(UnsupportedState):
+        round_trip(opcodes + pickle.dumps(Payload(), 0), pickle.dumps(0.1))
+    assert not CALLS
+
+
 def test_archive_and_unencoded_bytes_are_rejected() -> None:
     torch.save(Payload(), file := io.BytesIO())
     with pytest.raises(UnsupportedState, match="archive"):
