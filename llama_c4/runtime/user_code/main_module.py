@@ -93,7 +93,7 @@ def _list_statements(namespace: dict[str, Any]) -> Iterator[ast.stmt]:
     sources: list[Any] = list(namespace.get("_ih", ()))
     if script := _find_script(namespace):
         sources.append(_read_script(script))
-    elif sys.argv[:1] == ["-c"]:
+    elif not sources and sys.argv[:1] == ["-c"]:  # IPython may itself have been started with -c
         sources.append(sys.orig_argv[-len(sys.argv)])
     for index, tree in enumerate(map(parse_source, sources), start=1):
         last_line = _find_running_line(namespace) if index == len(sources) else math.inf
