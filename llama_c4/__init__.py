@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from llama_c4.studies.trials.trial import trial
     from llama_c4.trainer.callback import Callback, TrainingContext
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = [
     "Callback",
     "TrainingContext",

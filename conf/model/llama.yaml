@@ -8,3 +8,7 @@ init_std: 0.02
 document_end: null
 segment_cap: null
 window_blocks: null
+num_kv_heads: null
+head_dim: null
+tie_embeddings: true
+qk_norm: false

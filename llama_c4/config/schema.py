@@ -95,14 +95,17 @@ def _no_entries() -> Any:
 # --- model ------------------------------------------------------------------------------------------------------------
 
 
+MAX_VOCAB_SIZE = 2**20
+
+
 @frozen
 class LlamaConfig:
-    """A Llama-style decoder-only transformer with RMSNorm, RoPE, SwiGLU and tied embeddings."""
+    """A Llama-style decoder-only transformer with RMSNorm, RoPE and SwiGLU."""
 
     name: Literal["llama"] = recipe()
     """Model architecture. Select it with model=CHOICE."""
-    vocab_size: int = recipe(gt=1, le=65_536)
-    """Vocabulary size (V). Token ids are stored as uint16."""
+    vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
+    """Vocabulary size (V): the rows of the embedding. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0)
     """Sequence length (T): the number of prediction targets per sequence."""
     num_layers: int = recipe(gt=0)
@@ -110,7 +113,8 @@ class LlamaConfig:
     hidden_size: int = recipe(gt=0)
     """Width of the residual stream (C)."""
     num_heads: int = recipe(gt=0)
-    """Number of attention heads (H). The head size, hidden_size / num_heads, must be an even integer."""
+    """Number of attention (query) heads (H). Unless head_dim is set, hidden_size / num_heads must be an even integer.
+    """
     intermediate_size: int = recipe(gt=0)
     """Hidden width of the SwiGLU MLP (F)."""
     rope_theta: float = recipe(gt=0)
@@ -128,6 +132,14 @@ class LlamaConfig:
     window_blocks: tuple[PositiveInt, ...] | None = recipe(min_length=1, before=None)
     """Sliding-window attention: the window of each layer, in units of 128 tokens. The list repeats if there are more
     layers than entries. null uses full causal attention."""
+    num_kv_heads: int | None = recipe(gt=0, before=None, default=None)
+    """Grouped-query attention (GQA): number of key and value heads, a divisor of num_heads. null uses num_heads."""
+    head_dim: int | None = recipe(gt=0, multiple_of=2, before=None, default=None)
+    """Size of an attention head (K). null uses hidden_size / num_heads."""
+    tie_embeddings: bool = recipe(before=True, default=True)
+    """Use the embedding matrix as the output head. false adds a separate matrix, lm_head."""
+    qk_norm: bool = recipe(before=False, default=False)
+    """QK-norm: apply RMSNorm to each query and key head before RoPE, as in Qwen3."""
 
 
 @frozen
@@ -181,8 +193,8 @@ class CustomModelConfig(CustomClass):
 
     name: Literal["custom"] = recipe()
     """Model architecture. Select it with model=CHOICE."""
-    vocab_size: int = recipe(gt=1, le=65_536)
-    """Vocabulary size (V). Token ids are stored as uint16."""
+    vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
+    """Vocabulary size (V): the number of logits. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0)
     """Sequence length (T): the number of prediction targets per sequence."""
     num_parameters: int | None = observation(gt=0, default=None)
