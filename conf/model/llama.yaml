@@ -12,3 +12,4 @@ num_kv_heads: null
 head_dim: null
 tie_embeddings: true
 qk_norm: false
+rope_scaling: null

@@ -186,10 +186,9 @@ def leaves() -> dict[str, tuple[Leaf, ...]]:
 
 @lru_cache(maxsize=1)
 def get_legacy_defaults() -> dict[str, Any]:
-    """Map each setting that older saved configurations may lack to its backward-compatible value."""
-    return {
-        leaf.key: leaf.legacy_default for group in leaves().values() for leaf in group if leaf.legacy_default is not ...
-    }
+    """Map each setting or nullable section that older saved configurations may lack to its compatible value."""
+    fields = (_build_leaf(*field) for field in _walk(RunConfig, ""))
+    return {field.key: field.legacy_default for field in fields if field.legacy_default is not ...}
 
 
 def list_leaves(cls: Any, prefix: str) -> list[Leaf]:

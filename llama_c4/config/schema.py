@@ -99,6 +99,23 @@ MAX_VOCAB_SIZE = 2**20
 
 
 @frozen
+class RopeScalingConfig:
+    """A reduction of the RoPE frequencies, which extends the context of a pretrained model."""
+
+    type: Literal["linear", "llama3"] = recipe()
+    """Scaling rule. linear divides all frequencies by factor (position interpolation). llama3 divides the low
+    frequencies, keeps the high frequencies and interpolates between them."""
+    factor: float = recipe(ge=1)
+    """Divisor of the scaled frequencies."""
+    low_freq_factor: float | None = recipe(gt=0, default=None)
+    """For llama3: frequencies with fewer rotations than this in original_context_length are fully scaled."""
+    high_freq_factor: float | None = recipe(gt=0, default=None)
+    """For llama3: frequencies with more rotations than this in original_context_length are unchanged."""
+    original_context_length: int | None = recipe(gt=0, default=None)
+    """For llama3: the context length before the extension, in tokens."""
+
+
+@frozen
 class LlamaConfig:
     """A Llama-style decoder-only transformer with RMSNorm, RoPE and SwiGLU."""
 
@@ -140,6 +157,8 @@ class LlamaConfig:
     """Use the embedding matrix as the output head. false adds a separate matrix, lm_head."""
     qk_norm: bool = recipe(before=False, default=False)
     """QK-norm: apply RMSNorm to each query and key head before RoPE, as in Qwen3."""
+    rope_scaling: RopeScalingConfig | None = recipe(before=None, default=None)
+    """RoPE scaling. null uses the frequencies of rope_theta unchanged."""
 
 
 @frozen
@@ -374,7 +393,7 @@ class NormsAdamWConfig:
 
 @frozen
 class EmbeddingAdamWConfig(NormsAdamWConfig):
-    """AdamW for the embedding, which is tied to the output head, when a matrix optimizer is used."""
+    """AdamW for the embedding and the output head, tied or not, when a matrix optimizer is used."""
 
     weight_decay: NonNegativeFloat = recipe()
     """Decoupled weight decay of the embedding, scaled by the embedding's learning rate."""
@@ -888,16 +907,16 @@ class RescueConfig:
 @frozen
 class TrainingConfig:
     tokens_per_parameter: float | None = recipe(gt=0)
-    """Token budget, in targets per unique parameter. Set exactly one of tokens_per_parameter, total_tokens and
-    total_updates.
+    """Token budget, in targets per unique parameter. A Llama's untied output head is not counted. Set exactly one of
+    tokens_per_parameter, total_tokens and total_updates.
     """
     total_tokens: int | None = recipe(gt=0)
     """Token budget, in targets (predicted tokens)."""
     total_updates: int | None = recipe(gt=0, before=None)
     """Token budget, in updates (optimizer steps) of batch_tokens each."""
     epoch_tokens_per_parameter: float | None = recipe(gt=0)
-    """Length of a virtual epoch (the interval between validations), in targets per unique parameter. Set exactly one of
-    epoch_tokens_per_parameter, epoch_tokens and epoch_updates.
+    """Length of a virtual epoch (the interval between validations), in targets per unique parameter, counted as for
+    tokens_per_parameter. Set exactly one of epoch_tokens_per_parameter, epoch_tokens and epoch_updates.
     """
     epoch_tokens: int | None = recipe(gt=0)
     """Length of a virtual epoch (the interval between validations), in targets."""
