@@ -14,3 +14,6 @@ rescue:
   every_minutes: 10
 extend: false
 stop_after_minutes: null
+init_from: null
+branch_from: null
+source_digest: null

@@ -940,6 +940,15 @@ class TrainingConfig:
     """Continue an existing run to a larger token budget. Requires the constant schedule, or wsd before its decay."""
     stop_after_minutes: float | None = observation(gt=0)
     """Time limit in minutes, after which the run saves a recovery checkpoint and stops. null sets no limit."""
+    init_from: str | None = observation(min_length=1, before=None, default=None)
+    """Start at update 0 from the weights of this run, checkpoint, export, transformers folder or Hub model, which also
+    provides the architecture and the tokenizer. null starts from random weights."""
+    branch_from: str | None = observation(min_length=1, before=None, default=None)
+    """Start from the weights, optimizer state and data position of this checkpoint, or of this run's latest checkpoint.
+    Its settings replace the defaults, and the budget includes its tokens."""
+    source_digest: str | None = recipe(pattern=r"^[0-9a-f]{64}$", before=None, default=None)
+    """SHA-256 of the tensors that init_from or branch_from loads, computed when the config is composed. A config that
+    already has it takes no settings from the source."""
 
 
 @frozen

@@ -1,0 +1,67 @@
+"""`origin.json`: the record of the source that a run was initialized or branched from. Does not import torch."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import TypeAdapter, ValidationError
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.atomic_io import read_json, write_json
+
+ORIGIN_FILE = "origin.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Origin:
+    """The starting point of a run that did not start from random weights.
+
+    Attributes:
+        kind: `init` for `training.init_from`, `branch` for `training.branch_from`.
+        source: The value of that setting.
+        path: The absolute folder of the parent run at the time, or None if the source was not inside a run folder.
+        digest: `training.source_digest`.
+        update: The updates that the parent had completed at the branch point; 0 for `init`.
+        targets: The targets of those updates; 0 for `init`.
+        run_id: The parent's run id, or None if the source was not inside a run folder.
+        recipe: Dotted key → value of the parent's recipe settings, or None for a model from another program.
+        origin: The parent's own origin.
+        settings: Dotted key → value of the source's settings. Composing the run again reads them if the source is gone.
+    """
+
+    kind: Literal["init", "branch"]
+    source: str
+    path: str | None
+    digest: str
+    update: int
+    targets: int
+    run_id: str | None
+    recipe: Mapping[str, Any] | None
+    origin: Origin | None
+    settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
+
+
+def write_origin(folder: Path, origin: Origin) -> None:
+    """Write a run's origin.json atomically. Raises TrainingError when it cannot be written."""
+    write_json(folder / ORIGIN_FILE, dataclasses.asdict(origin))
+
+
+def read_origin(folder: Path) -> Origin | None:
+    """Read a run's origin.json, or return None if the run has none.
+
+    Raises:
+        CheckpointError: The file is unreadable or corrupt.
+    """
+    path = folder / ORIGIN_FILE
+    if not path.is_file():
+        return None
+    try:
+        return TypeAdapter(Origin).validate_python(read_json(path))
+    except ValidationError as error:
+        first = error.errors()[0]
+        key = ".".join(map(str, first["loc"])) or "content"
+        raise CheckpointError(f"{path}: invalid {key} ({first['msg']}). Restore the original file.") from error
