@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
 
@@ -11,6 +13,53 @@ def get_document_token(model: ModelConfig) -> int | None:
     if isinstance(model, CustomModelConfig):
         return None
     return model.document_begin if isinstance(model, SpeedrunConfig) else model.document_end
+
+
+def get_head_size(model: LlamaConfig) -> int:
+    """Return the size of an attention head: `head_dim`, or by default hidden_size / num_heads."""
+    return model.head_dim or model.hidden_size // model.num_heads
+
+
+def get_num_kv_heads(model: LlamaConfig) -> int:
+    """Return the number of key and value heads: `num_kv_heads`, or by default one per query head."""
+    return model.num_kv_heads or model.num_heads
+
+
+def check_attention_settings(model: LlamaConfig) -> Iterator[str]:
+    """Yield an error for each inconsistency among a Llama's attention heads and RoPE scaling."""
+    hidden, heads = model.hidden_size, model.num_heads
+    if model.head_dim is None and hidden % (2 * heads):
+        nearest = "" if hidden % 2 else _format_nearest_divisors(hidden // 2, heads)
+        hint = f"model.num_heads to one of {nearest}" if nearest else "an even model.hidden_size"
+        yield (
+            f"model.num_heads={heads}: must divide model.hidden_size={hidden} into heads of even size, because RoPE "
+            f"rotates pairs of channels. Set {hint}."
+        )
+    if heads % (kv_heads := get_num_kv_heads(model)):
+        yield (
+            f"model.num_kv_heads={kv_heads}: must divide model.num_heads={heads}, because each key and value head "
+            f"serves equally many query heads. Use one of {_format_nearest_divisors(heads, kv_heads) or 1}."
+        )
+    if (scaling := model.rope_scaling) is None:
+        return
+    for name, example in {"low_freq_factor": 1, "high_freq_factor": 4, "original_context_length": 8192}.items():
+        key, value = f"model.rope_scaling.{name}", getattr(scaling, name)
+        if scaling.type == "llama3" and value is None:
+            yield f"model.rope_scaling.type=llama3 needs {key}. Llama 3.1 uses {key}={example}."
+        elif scaling.type != "llama3" and value is not None:
+            yield f"{key}={value} has no effect with model.rope_scaling.type={scaling.type}. Set {key}=null."
+    low, high = scaling.low_freq_factor, scaling.high_freq_factor
+    if low is not None and high is not None and low >= high:
+        yield (
+            f"model.rope_scaling.low_freq_factor={low}: must be less than model.rope_scaling.high_freq_factor={high}. "
+            "Llama 3.1 uses 1 and 4."
+        )
+
+
+def _format_nearest_divisors(number: int, value: int) -> str:
+    """List the three divisors of `number` that are nearest to `value`; empty if `number` is too large to search."""
+    divisors = [d for d in range(1, number + 1) if number % d == 0] if number <= 500_000 else []
+    return ", ".join(map(str, sorted(sorted(divisors, key=lambda d: abs(d - value))[:3])))
 
 
 def require_llama(model: ModelConfig, purpose: str, *, hint: str = "Use a Llama, such as model=20m") -> LlamaConfig:

@@ -1,16 +1,25 @@
 """Parameter counts, FLOPs and memory estimates, computed from the config. Does not import torch.
 
-Notation: B micro-batch size, T sequence length, C hidden size, F intermediate size, L layers, H heads, V vocabulary
-size, P parameters.
+Notation: B micro-batch size, T sequence length, C hidden size, F intermediate size, L layers, H query heads, G key and
+value heads, K head size, V vocabulary size, P parameters.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
-from typing import Literal
+from typing import Literal, cast
 
+from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, ModelConfig, SpeedrunConfig, TrainerConfig
+from llama_c4.config.schema import (
+    CustomModelConfig,
+    FullBatchConfig,
+    LlamaConfig,
+    ModelConfig,
+    SpeedrunConfig,
+    TrainerConfig,
+)
 from llama_c4.model import speedrun_layout
 
 CHUNK_ROWS = {"cpu": 512, "cuda": 8192}
@@ -58,12 +67,37 @@ DYNAMICS_COPIES = {
 """Peak number of extra model-sized vectors for each `dynamics` setting, measured with torch's allocator."""
 
 
+def get_parameter_shapes(config: LlamaConfig) -> dict[str, tuple[int, ...]]:
+    """Map the name of each parameter of a Llama to its shape, in the order of `named_parameters`."""
+    table, block = (config.vocab_size, config.hidden_size), _get_block_shapes(config)
+    layers = {f"layers.{i}.{name}.weight": shape for i in range(config.num_layers) for name, shape in block.items()}
+    head = {} if config.tie_embeddings else {"lm_head.weight": table}
+    return {"embedding.weight": table, **layers, "norm.weight": (config.hidden_size,), **head}
+
+
+def _get_block_shapes(config: LlamaConfig) -> dict[str, tuple[int, ...]]:
+    hidden, intermediate, head_size = config.hidden_size, config.intermediate_size, get_head_size(config)
+    query_size, kv_size = config.num_heads * head_size, get_num_kv_heads(config) * head_size
+    return {
+        "attention_norm": (hidden,),
+        "attention.wq": (query_size, hidden),
+        "attention.wk": (kv_size, hidden),
+        "attention.wv": (kv_size, hidden),
+        "attention.wo": (hidden, query_size),
+        **dict.fromkeys(("attention.q_norm", "attention.k_norm") if config.qk_norm else (), (head_size,)),
+        "ffn_norm": (hidden,),
+        "ffn.w_gate": (intermediate, hidden),
+        "ffn.w_up": (intermediate, hidden),
+        "ffn.w_down": (hidden, intermediate),
+    }
+
+
 def num_parameters(config: ModelConfig) -> int:
     """Count the unique parameters.
 
-    For Llama, P = V·C + L·(4C² + 3·C·F + 2C) + C, with the tied embedding counted once. For the NanoGPT speedrun model,
-    all elements of its parameter tensors are counted, including those that it never uses. A custom model was counted
-    when its config was composed.
+    For Llama, P = V·C + L·(2·(H + G)·K·C + 3·C·F + 2C) + C. An untied output head adds V·C, and QK-norm adds 2·L·K. For
+    the NanoGPT speedrun model, all elements of its parameter tensors are counted, including those that it never uses. A
+    custom model was counted when its config was composed.
 
     Raises:
         ConfigError: The config of a custom model was composed without running the model's code.
@@ -74,22 +108,41 @@ def num_parameters(config: ModelConfig) -> int:
         return config.num_parameters
     if isinstance(config, SpeedrunConfig):
         return speedrun_layout.num_parameters(config)
-    hidden_size, intermediate_size = config.hidden_size, config.intermediate_size
-    per_layer = 4 * hidden_size**2 + 3 * hidden_size * intermediate_size + 2 * hidden_size
-    return config.vocab_size * hidden_size + config.num_layers * per_layer + hidden_size
+    per_layer = sum(map(math.prod, _get_block_shapes(config).values()))
+    tables = config.vocab_size * config.hidden_size + num_untied_head_parameters(config)
+    return tables + config.num_layers * per_layer + config.hidden_size
+
+
+def num_untied_head_parameters(config: ModelConfig) -> int:
+    """Count the parameters that `model.tie_embeddings=false` adds to a Llama: V·C, and 0 for any other model."""
+    is_untied = isinstance(config, LlamaConfig) and not config.tie_embeddings
+    return config.vocab_size * cast("LlamaConfig", config).hidden_size if is_untied else 0
+
+
+def num_budget_parameters(config: ModelConfig) -> int:
+    """Count the parameters that `training.tokens_per_parameter` multiplies.
+
+    A Llama's vocabulary matrix counts once, so that tied and untied models train on the same tokens.
+    """
+    return num_parameters(config) - num_untied_head_parameters(config)
 
 
 def num_non_embedding_parameters(config: ModelConfig) -> int:
-    """Count the non-embedding parameters, which some papers report as the model size."""
+    """Count the non-embedding parameters, which some papers report as the model size.
+
+    A Llama's output head is excluded, tied or not.
+    """
     if isinstance(config, CustomModelConfig):
         return num_parameters(config) - (config.num_embedding_parameters or 0)
     if isinstance(config, SpeedrunConfig):
         return num_parameters(config) - speedrun_layout.num_embedding_parameters(config)
-    return num_parameters(config) - config.vocab_size * config.hidden_size
+    return num_budget_parameters(config) - config.vocab_size * config.hidden_size
 
 
 def flops_per_target(config: ModelConfig) -> int:
-    """Compute the FLOPs of the forward and backward pass per token, 6P + 12·L·T·C.
+    """Compute the FLOPs of the forward and backward pass per token, 6P + 12·L·T·H·K.
+
+    P counts the vocabulary matrix once, because the embedding of an untied model is only a table look-up.
 
     A multiply-add is 2 FLOPs, and each forward matmul has two more in backward. As is usual for MFU, the attention term
     counts all T positions, not only the causal half. `model=20m` needs 154 MFLOPs per token. For the speedrun model,
@@ -100,8 +153,8 @@ def flops_per_target(config: ModelConfig) -> int:
         return 6 * num_parameters(config)
     if isinstance(config, SpeedrunConfig):
         return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
-    attention = 12 * config.num_layers * config.context_length * config.hidden_size
-    return 6 * num_parameters(config) + attention
+    attention = 12 * config.num_layers * config.context_length * config.num_heads * get_head_size(config)
+    return 6 * num_budget_parameters(config) + attention
 
 
 def choose_loss(

@@ -4,8 +4,8 @@ Queries, keys and values come from one matmul, RoPE is one complex multiplicatio
 of a `Backend`. Each block prepares its own weights, so its gradients are complete as soon as backward has passed it.
 Blocks are not called as modules, so `FusedLlama.supports` must hold for every forward pass that uses this path.
 
-Notation: T sequence length, C hidden size, H heads, K head size. Weights and activations may
-have a leading worker axis.
+Notation: T sequence length, C hidden size, H query heads, G key and value heads, K head size. Weights and activations
+may have a leading worker axis.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND,
 from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_function, is_original_method
 from llama_c4.model.llama import Attention, Block, Llama, RMSNorm, RotaryTable, SwiGLU
 from llama_c4.model.ops.attention_masks import Mask
-from llama_c4.model.ops.linear import linear
+from llama_c4.model.ops.linear import is_plain_weight, linear
 from llama_c4.model.rope import apply_interleaved_rope, interleave_halves
 from llama_c4.model.worker_axis import WORKER_CLASSES
 
@@ -37,6 +37,11 @@ SUBMODULES: Mapping[type[nn.Module], Mapping[str, type[nn.Module]]] = {
     SwiGLU: dict.fromkeys(("w_gate", "w_up", "w_down"), nn.Linear),
 }
 """The structure that the fast path implements. A model with any other submodule runs its ordinary modules."""
+OPTIONAL_SUBMODULES: Mapping[type[nn.Module], Mapping[str, type[nn.Module]]] = {
+    Llama: {"lm_head": nn.Linear},
+    Attention: dict.fromkeys(("q_norm", "k_norm"), RMSNorm),
+}
+"""Further submodules that the fast path implements, if a module has all of them."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +65,7 @@ class FusedLlama:
             not has_hooks(model)
             and is_original_method(model, "hidden", Llama)
             and is_original_function(llama.apply_rope, llama.__name__, "apply_rope")
-            and _has_original_submodules(model, SUBMODULES[Llama])
+            and _has_original_submodules(model, Llama)
         )
 
     def get_backend(self, device: torch.device) -> Backend:
@@ -86,12 +91,17 @@ class FusedLlama:
 def check_fast_path(config: LlamaConfig) -> None:
     """Compare the fast path with the modules on a toy model, because an edit of llama.py would not affect training.
 
+    The toy model has the options of `config`, such as GQA and QK-norm.
+
     Raises:
         ConfigError: They compute different functions.
     """
-    toy = {"vocab_size": 8, "num_layers": 2, "hidden_size": 8, "num_heads": 2, "intermediate_size": 8, "init_std": 1.0}
-    toy_config = dataclasses.replace(cast("Any", config), context_length=8, **toy)
+    toy = {"vocab_size": 8, "num_layers": 2, "hidden_size": 16, "num_heads": 4, "intermediate_size": 8, "init_std": 1.0}
+    heads = {"num_kv_heads": config.num_kv_heads and 2, "head_dim": config.head_dim and 6}
+    toy_config = dataclasses.replace(cast("Any", config), context_length=8, **toy, **heads)
     model, tokens = llama.build_model(toy_config, seed=0, device="cpu", dtype=torch.float64), torch.arange(8).view(1, 8)
+    for scale in (p for p in model.parameters() if p.dim() == 1):  # scales of 1 would hide a missing or permuted scale
+        scale.copy_(torch.linspace(0.5, 1.5, len(scale), device="cpu"))
     if model.can_use_fast_path() and not torch.allclose(model.select_hidden(fast=True)(tokens), model.hidden(tokens)):
         raise ConfigError(
             f"{llama.__file__} computes another function than {__file__}, which training uses. Make the same edit in "
@@ -104,8 +114,11 @@ def get_blocks(model: Llama) -> list[Block]:
     return cast("list[Block]", list(model.layers))
 
 
-def _has_original_submodules(module: nn.Module, classes: Mapping[str, type[nn.Module]]) -> bool:
+def _has_original_submodules(module: nn.Module, owner: type[nn.Module]) -> bool:
     children: dict[str, Any] = module._modules
+    classes = SUBMODULES.get(owner, {})
+    if len(children) > len(classes):
+        classes = {**classes, **OPTIONAL_SUBMODULES.get(owner, {})}
     return children.keys() == classes.keys() and all(_is_original(children[name], classes[name]) for name in classes)
 
 
@@ -115,18 +128,16 @@ def _is_original(module: nn.Module, expected: type[nn.Module]) -> bool:
     if cls is not expected and cls is not WORKER_CLASSES.get(expected):
         return False
     if cls is nn.ModuleList:
-        return _has_original_submodules(module, dict.fromkeys(module._modules, Block))
+        return all(_is_original(block, Block) for block in cast("nn.ModuleList", module))
     if not calls_original_forward(module, cls):
         return False
-    # Tensor subclasses, such as quantized weights, may implement F.linear but not the operations that fuse weights.
-    return _has_original_submodules(module, SUBMODULES.get(expected, {})) and all(
-        p is None or (name == "weight" and type(p) in (nn.Parameter, Tensor) and p.dtype.itemsize >= 4)
-        for name, p in module._parameters.items()
+    return _has_original_submodules(module, expected) and all(
+        p is None or (name == "weight" and is_plain_weight(p)) for name, p in module._parameters.items()
     )
 
 
 class BlockWeights(NamedTuple):
-    """The parameters of one block."""
+    """The parameters of one block. `qk_scales` holds the scales of `q_norm` and `k_norm`, if the block has them."""
 
     attention_scale: Tensor
     wq: Tensor
@@ -137,13 +148,20 @@ class BlockWeights(NamedTuple):
     w_gate: Tensor
     w_up: Tensor
     w_down: Tensor
+    qk_scales: tuple[Tensor, ...]
 
     @classmethod
     def read(cls, block: Block) -> BlockWeights:
         """Collect a block's parameters, without copying them."""
         attention, ffn = block.attention, block.ffn
         modules = (block.attention_norm, attention.wq, attention.wk, attention.wv, attention.wo)
-        return cls(*(module.weight for module in (*modules, block.ffn_norm, ffn.w_gate, ffn.w_up, ffn.w_down)))
+        weights: list[Any] = [module.weight for module in (*modules, block.ffn_norm, ffn.w_gate, ffn.w_up, ffn.w_down)]
+        weights.append(tuple(norm.weight for norm in _get_qk_norms(attention)))
+        return cls(*weights)
+
+
+def _get_qk_norms(attention: Attention) -> list[RMSNorm]:
+    return [norm for norm in (attention.q_norm, attention.k_norm) if norm is not None]
 
 
 class KVCache:
@@ -159,7 +177,7 @@ class KVCache:
         self.qkv_weight: Tensor | None = None
 
     def extend(self, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
-        """Append keys and values [..., H, T, K], and return the keys and values of all positions so far."""
+        """Append keys and values [..., G, T, K], and return the keys and values of all positions so far."""
         if self._buffers is None:
             shape = (*k.shape[:-2], self._length, k.shape[-1])
             self._buffers = k.new_empty(shape), v.new_empty(shape)
@@ -192,7 +210,9 @@ def apply_block(
     q, k, v = _split_heads(
         linear(backend.normalize(x, weights.attention_scale, block.attention_norm.eps), qkv_weight),
         rope,
-        attention.head_size,
+        attention,
+        weights,
+        backend,
     )
     if cache is not None:
         cache.qkv_weight = qkv_weight
@@ -204,15 +224,31 @@ def apply_block(
     return x + linear(gated, weights.w_down)
 
 
-def _split_heads(qkv: Tensor, rope: Tensor, head_size: int) -> tuple[Tensor, ...]:
-    """Split the fused projection [..., T, 3C] into rotated queries, rotated keys and values, each [..., H, T, K]."""
-    qkv = qkv.unflatten(-1, (-1, head_size))  # [..., T, 3H, K]
-    if torch.compiler.is_compiling():
-        q, k, v = qkv.chunk(3, dim=-2)
-        q, k = (apply_interleaved_rope(heads.to(rope.dtype), rope).to(v.dtype) for heads in (q, k))
-        v = v.clone()  # a view would keep all of qkv alive for backward
-    else:
-        num_heads = qkv.shape[-2] // 3
-        qk, v = qkv.split((2 * num_heads, num_heads), dim=-2)
-        q, k = apply_interleaved_rope(qk.to(rope.dtype), rope).to(v.dtype).chunk(2, dim=-2)
+def _split_heads(
+    qkv: Tensor, rope: Tensor, attention: Attention, weights: BlockWeights, backend: Backend
+) -> tuple[Tensor, ...]:
+    """Split the fused projection [..., T, (H + 2G)·K] into queries, keys and values, and apply QK-norm and RoPE.
+
+    Returns:
+        Queries [..., H, T, K], keys [..., G, T, K] and values [..., G, T, K].
+    """
+    head_size = attention.head_size
+    num_heads, num_kv_heads = weights.wq.shape[-2] // head_size, weights.wk.shape[-2] // head_size
+    qkv = qkv.unflatten(-1, (-1, head_size))  # [..., T, H + 2G, K]
+    if torch.compiler.is_compiling() or weights.qk_scales:
+        q, k, v = qkv.split((num_heads, num_kv_heads, num_kv_heads), dim=-2)
+        q, k = q.to(rope.dtype), k.to(rope.dtype)
+        if weights.qk_scales:
+            # The features of q and k are interleaved, so the scales must be too.
+            scales = (interleave_halves(scale.unsqueeze(-1), head_size).squeeze(-1) for scale in weights.qk_scales)
+            q, k = (
+                backend.normalize_final(heads, scale, norm.eps)
+                for heads, scale, norm in zip((q, k), scales, _get_qk_norms(attention), strict=True)
+            )
+        q, k = (apply_interleaved_rope(heads, rope).to(v.dtype) for heads in (q, k))
+        if torch.compiler.is_compiling():
+            v = v.clone()  # a view would keep all of qkv alive for backward
+    else:  # one kernel rotates queries and keys
+        qk, v = qkv.split((num_heads + num_kv_heads, num_kv_heads), dim=-2)
+        q, k = apply_interleaved_rope(qk.to(rope.dtype), rope).to(v.dtype).split((num_heads, num_kv_heads), dim=-2)
     return tuple(heads.transpose(-3, -2) for heads in (q, k, v))

@@ -31,7 +31,7 @@ from llama_c4.model.ops.cross_entropy import (
     cross_entropy_from_logits,
     cross_entropy_sum,
 )
-from llama_c4.model.ops.linear import linear
+from llama_c4.model.ops.linear import is_plain_linear, linear
 
 Result = TypeVar("Result")
 
@@ -140,6 +140,11 @@ class LinearHeadModel(LanguageModel):
     def output_head(self) -> Tensor:
         """Weight of the output projection, [V, C] or [N, V, C]."""
 
+    @property
+    def head_module(self) -> nn.Module | None:
+        """The module that `logits` calls, whose weight is `output_head`. If None, `logits` multiplies by the weight."""
+        return None
+
     @abstractmethod
     def hidden(self, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
@@ -153,6 +158,7 @@ class LinearHeadModel(LanguageModel):
             and calls_original_forward(self, LinearHeadModel)
             and is_original_method(self, "logits", LinearHeadModel)
             and self.dtype.itemsize >= 4
+            and ((head := self.head_module) is None or (is_plain_linear(head) and head.weight is self.output_head))
         )
 
     def can_use_fast_path(self) -> bool:
@@ -194,7 +200,8 @@ class LinearHeadModel(LanguageModel):
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Project final hidden states to logits: [..., T, C] → [..., T, V]."""
-        logits = linear(hidden, self.output_head)
+        head = self.head_module
+        logits: Tensor = linear(hidden, self.output_head) if head is None else head(hidden)
         return (
             logits
             if self.softcap is None

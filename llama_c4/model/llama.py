@@ -1,4 +1,6 @@
-"""Llama: token embedding, pre-norm blocks with RoPE attention and SwiGLU, a final RMSNorm and a tied output head.
+"""Llama: token embedding, pre-norm blocks with RoPE attention and SwiGLU, a final RMSNorm and an output head.
+
+The head is tied to the embedding by default. Grouped-query attention (GQA), QK-norm and RoPE scaling are optional.
 
 These are ordinary PyTorch modules, so hooks, `torch.func`, casts and replaced submodules work as usual. Tokens may have
 any leading batch dimensions.
@@ -7,20 +9,22 @@ any leading batch dimensions.
 long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, subclass
 these modules or copy this file. An edit made here must be repeated in `fused_llama`; every run compares the two.
 
-Notation: T sequence length, C hidden size, F intermediate size, H heads, K head size, V vocabulary size.
+Notation: T sequence length, C hidden size, F intermediate size, H query heads, G key and value heads, K head size,
+V vocabulary size.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from llama_c4.config.schema import LlamaConfig
+from llama_c4.config.architecture import check_attention_settings, get_head_size, get_num_kv_heads
+from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
 from llama_c4.model.language_model import LinearHeadModel
 from llama_c4.model.ops.attention import CausalAttention, build_attention, fused_attention
 from llama_c4.model.ops.attention_masks import Mask, build_layer_masks, is_plain_causal
@@ -48,15 +52,16 @@ class RMSNorm(nn.Module):
 class RotaryTable(nn.Module):
     """Cosines and sines of the rotary position embedding (RoPE), shared by all layers.
 
-    At position m, feature pair i is rotated by m · theta^(-2i/K). The table is float32, or float64 in a float64 model.
-    It is recomputed when the model is moved or cast, so that it never loses precision, and is not in the state dict.
+    At position m, feature pair i is rotated by m · theta^(-2i/K), unless `scaling` lowers that frequency. The table is
+    float32, or float64 in a float64 model. It is recomputed when the model is moved or cast, so that it never loses
+    precision, and is not in the state dict.
     """
 
     table: Tensor
 
-    def __init__(self, length: int, head_size: int, theta: float) -> None:
+    def __init__(self, length: int, head_size: int, theta: float, scaling: RopeScalingConfig | None = None) -> None:
         super().__init__()
-        self.length, self.head_size, self.theta = length, head_size, theta
+        self.length, self.head_size, self.theta, self.scaling = length, head_size, theta, scaling
         self.register_buffer("table", self._compute(torch.empty(0)), persistent=False)
 
     def forward(self, length: int) -> Tensor:
@@ -68,13 +73,30 @@ class RotaryTable(nn.Module):
     def _compute(self, like: Tensor) -> Tensor:
         dtype = torch.promote_types(like.dtype, torch.float32)
         exponents = torch.arange(0, self.head_size, 2, dtype=dtype, device="cpu") / self.head_size
-        angles = torch.outer(torch.arange(self.length, dtype=dtype, device="cpu"), 1.0 / self.theta**exponents)
+        frequencies = scale_frequencies(1.0 / self.theta**exponents, self.scaling)
+        angles = torch.outer(torch.arange(self.length, dtype=dtype, device="cpu"), frequencies)
         return torch.stack((angles.cos(), angles.sin()), dim=-1).to(like.device)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> RotaryTable:
         # Module.to, .half, .cuda, .to_empty etc. all call _apply. An empty tensor reveals the new device and dtype.
         self.table = self._compute(fn(self.table.new_empty(0)))
         return self
+
+
+def scale_frequencies(frequencies: Tensor, scaling: RopeScalingConfig | None) -> Tensor:
+    """Apply RoPE scaling to frequencies f [K/2], in radians per position.
+
+    linear returns f / factor. llama3 returns s f + (1 - s) f / factor, where s rises linearly from 0 to 1 as the number
+    of rotations within the original context rises from `low_freq_factor` to `high_freq_factor`.
+    """
+    if scaling is None:
+        return frequencies
+    if scaling.type == "linear":
+        return frequencies / scaling.factor
+    low, high, length = scaling.low_freq_factor, scaling.high_freq_factor, scaling.original_context_length
+    assert low is not None and high is not None and length is not None  # see `check_attention_settings`
+    rotations = frequencies * length / (2 * math.pi)
+    return torch.lerp(frequencies / scaling.factor, frequencies, ((rotations - low) / (high - low)).clamp(0, 1))
 
 
 def apply_rope(x: Tensor, rope: Tensor) -> Tensor:
@@ -84,19 +106,29 @@ def apply_rope(x: Tensor, rope: Tensor) -> Tensor:
 
 
 class Attention(nn.Module):
-    """Causal multi-head self-attention with RoPE. `attend` computes softmax(q kᵀ / sqrt(K) + mask) v."""
+    """Causal multi-head self-attention with RoPE. `attend` computes softmax(q kᵀ / sqrt(K) + mask) v.
+
+    With G < H key and value heads, query head h reads head h // (H/G). QK-norm normalizes each query and key head
+    before RoPE, with one scale [K] for all query heads and one for all key heads.
+    """
 
     def __init__(self, config: LlamaConfig, attend: CausalAttention = fused_attention) -> None:
         super().__init__()
-        self.head_size, self.attend = config.hidden_size // config.num_heads, attend
-        self.wq = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
-        self.wk = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
-        self.wv = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
-        self.wo = nn.Linear(config.hidden_size, config.hidden_size, bias=False)
+        self.head_size, self.attend = get_head_size(config), attend
+        query_size, kv_size = config.num_heads * self.head_size, get_num_kv_heads(config) * self.head_size
+        self.wq = nn.Linear(config.hidden_size, query_size, bias=False)
+        self.wk = nn.Linear(config.hidden_size, kv_size, bias=False)
+        self.wv = nn.Linear(config.hidden_size, kv_size, bias=False)
+        self.wo = nn.Linear(query_size, config.hidden_size, bias=False)
+        self.q_norm = RMSNorm(self.head_size, config.norm_eps) if config.qk_norm else None
+        self.k_norm = RMSNorm(self.head_size, config.norm_eps) if config.qk_norm else None
 
     def forward(self, x: Tensor, rope: Tensor, mask: Mask = None) -> Tensor:
         q, k, v = (w(x).unflatten(-1, (-1, self.head_size)).transpose(-3, -2) for w in (self.wq, self.wk, self.wv))
-        heads = self.attend(apply_rope(q, rope), apply_rope(k, rope), v, mask).to(v.dtype)  # [..., H, T, K]
+        q = q if self.q_norm is None else self.q_norm(q)  # [..., H, T, K]
+        k = k if self.k_norm is None else self.k_norm(k)  # [..., G, T, K]
+        q, k = apply_rope(q, rope).to(v.dtype), apply_rope(k, rope).to(v.dtype)
+        heads = self.attend(q, k, v, mask).to(v.dtype)  # [..., H, T, K]
         return self.wo(heads.transpose(-3, -2).flatten(-2))
 
 
@@ -143,7 +175,7 @@ class Llama(LinearHeadModel):
 
     Raises:
         ConfigError: The selected attention kernel cannot run on this device.
-        ValueError: `dtype` is half precision, or hidden_size / num_heads is not an even integer.
+        ValueError: `dtype` is half precision, or the settings of the attention heads or of RoPE are inconsistent.
     """
 
     def __init__(
@@ -160,7 +192,7 @@ class Llama(LinearHeadModel):
         super().__init__()
         _check_config(config, dtype)
         self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
-        device, head_size = torch.device(device or torch.get_default_device()), config.hidden_size // config.num_heads
+        device, head_size = torch.device(device or torch.get_default_device()), get_head_size(config)
         attend = build_attention(
             attention, device=device, dtype=products or dtype, head_size=head_size, masked=not is_plain_causal(config)
         )
@@ -168,7 +200,11 @@ class Llama(LinearHeadModel):
             self.embedding = nn.Embedding(config.vocab_size, config.hidden_size)
             self.layers = nn.ModuleList(Block(config, attend) for _ in range(config.num_layers))
             self.norm = RMSNorm(config.hidden_size, config.norm_eps)
-            self.rotary = RotaryTable(config.context_length, head_size, config.rope_theta)
+            self.rotary = RotaryTable(config.context_length, head_size, config.rope_theta, config.rope_scaling)
+            # Last, so that a seed gives the same other weights with and without it.
+            self.lm_head = (
+                None if config.tie_embeddings else nn.Linear(config.hidden_size, config.vocab_size, bias=False)
+            )
         for module in self.modules():  # unlike `to_empty`, this also works on fake tensors
             for name, p in list(module.named_parameters(recurse=False)):
                 setattr(module, name, nn.Parameter(torch.empty(p.shape, device=device, dtype=dtype)))
@@ -181,7 +217,13 @@ class Llama(LinearHeadModel):
         return self._config
 
     @property
+    def head_module(self) -> nn.Module | None:
+        return self.lm_head
+
+    @property
     def output_head(self) -> Tensor:
+        if self.lm_head is not None:
+            return self.lm_head.weight
         if not hasattr(self.embedding, "weight"):
             raise TypeError("model.embedding must have an attribute `weight` [V, C], which is also the output head")
         return self.embedding.weight
@@ -221,12 +263,14 @@ def init_weights(model: Llama, seed: int | None) -> None:
 def build_llama_config(**settings: Any) -> LlamaConfig:
     """Build a config from keyword arguments, which are named like the `model.*` settings and have the same defaults.
 
-    `num_layers`, `hidden_size`, `num_heads` and `intermediate_size` are required.
+    `num_layers`, `hidden_size`, `num_heads` and `intermediate_size` are required. `rope_scaling` may be a dictionary.
     """
     defaults: dict[str, Any] = {
         "name": "llama", "vocab_size": 32_000, "context_length": 1024, "rope_theta": 10_000.0, "norm_eps": 1e-5,
         "init_std": 0.02, "document_end": None, "segment_cap": None, "window_blocks": None,
     }  # fmt: skip
+    if isinstance(scaling := settings.get("rope_scaling"), Mapping):
+        settings["rope_scaling"] = RopeScalingConfig(**scaling)
     return LlamaConfig(**(defaults | settings))
 
 
@@ -270,8 +314,5 @@ def _check_config(config: LlamaConfig, dtype: torch.dtype) -> None:
             f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small updates "
             "would be lost. For mixed precision, set runtime.precision=bfloat16."
         )
-    if config.hidden_size % (2 * config.num_heads):
-        raise ValueError(
-            f"model.num_heads={config.num_heads}: must divide model.hidden_size={config.hidden_size} into heads of "
-            "even size"
-        )
+    if errors := list(check_attention_settings(config)):
+        raise ValueError("\n".join(errors))

@@ -15,14 +15,7 @@ from torch import Tensor, nn
 
 from llama_c4.model.llama import Llama, RMSNorm, init_weights
 from llama_c4.model.ops.fused import rms_norm
-from llama_c4.model.ops.linear import linear
-
-
-class WorkerLinear(nn.Linear):
-    """Applies worker i's matrix to x[i]."""
-
-    def forward(self, x: Tensor) -> Tensor:
-        return linear(x, self.weight)
+from llama_c4.model.ops.linear import WorkerLinear
 
 
 class WorkerRMSNorm(RMSNorm):

@@ -26,6 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from llama_c4.model.ops.attention import repeat_kv_heads
 from llama_c4.model.ops.higher_order import reject_double_backward
 
 QUERIES_PER_SLICE = {"cpu": 128, "cuda": 4096}
@@ -34,6 +35,7 @@ QUERIES_PER_SLICE = {"cpu": 128, "cuda": 4096}
 
 def double_backward_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
     """Compute `reference_attention` on [..., H, T, K] tensors. Differentiable exactly twice."""
+    k, v = repeat_kv_heads(q, k, v)
     # The inputs are transposed views of [..., T, H, K], which every matmul would otherwise copy.
     return _Attention.apply(q.contiguous(), k.contiguous(), v.contiguous(), mask)
 

@@ -5,7 +5,7 @@ scaled_dot_product_attention (SDPA), with a kernel that torch chooses or that th
 implementation uses basic tensor operations and can be differentiated any number of times. SDPA has neither second
 derivatives nor full support for `torch.func`, so the fused implementation switches to the reference for those.
 
-Notation: T sequence length, H heads, K head size.
+Notation: T sequence length, H query heads, G key and value heads, K head size.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class CausalAttention(Protocol):
     """An attention implementation."""
 
     def __call__(self, q: Tensor, k: Tensor, v: Tensor, mask: Any = None, /) -> Tensor:
-        """Compute attention. Queries, keys, values and the output are [..., H, T, K].
+        """Compute attention. Queries and the output are [..., H, T, K], and keys and values are [..., G, T, K].
+
+        G divides H, and query head h reads key and value head h // (H/G): grouped-query attention (GQA) if G < H.
 
         `mask` is True where a query may attend to a key, bool [..., 1, T, T] or [T, T]. It must be causal and include
         the diagonal; None means plain causal attention. With a mask there may be Q < T queries, and the mask then has Q
@@ -81,6 +83,8 @@ def build_attention(
     def forced_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
         if q.dtype != dtype or q.shape[-2] != k.shape[-2]:
             return fused_attention(q, k, v, mask)
+        if backend == SDPBackend.EFFICIENT_ATTENTION:  # this kernel does not support GQA
+            k, v = repeat_kv_heads(q, k, v)
         with sdpa_kernel(backend):
             return _batched_sdpa(q, k, v, mask)
 
@@ -131,7 +135,12 @@ def _sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
     is_eager = not torch.compiler.is_compiling()
     if is_eager and is_transformed():
         return reference_attention(q, k, v, mask)
-    output = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None)
+    # On GPU, only the half-precision kernels without a mask support GQA. For other inputs, torch would fall back to the
+    # math kernel, which materializes the scores.
+    if q.device.type != "cpu" and (mask is not None or q.dtype.itemsize > 2):
+        k, v = repeat_kv_heads(q, k, v)
+    is_grouped = k.shape[-3] != q.shape[-3]
+    output = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None, enable_gqa=is_grouped)
     return _DifferentiableBackward.apply(output, q, k, v, mask) if is_eager and output.requires_grad else output
 
 
@@ -155,11 +164,19 @@ class _DifferentiableBackward(torch.autograd.Function):
         return None, *recompute_gradients(reference, ctx.saved_tensors, grad), None
 
 
+def repeat_kv_heads(q: Tensor, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
+    """Give each query head its own copy of its keys and values: [..., G, T, K] → [..., H, T, K]."""
+    if q.dim() < 3 or k.shape[-3] == q.shape[-3]:
+        return k, v
+    repeats = q.shape[-3] // k.shape[-3]
+    return k.repeat_interleave(repeats, dim=-3), v.repeat_interleave(repeats, dim=-3)
+
+
 def reference_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
     """Compute attention with basic operations, without autocast, in float32 (float64 for float64 inputs)."""
     with torch.autocast(q.device.type, enabled=False):
         compute_dtype = torch.float64 if q.dtype == torch.float64 else torch.float32
-        q, k, v = q.to(compute_dtype), k.to(compute_dtype), v.to(compute_dtype)
+        q, (k, v) = q.to(compute_dtype), repeat_kv_heads(q, k.to(compute_dtype), v.to(compute_dtype))
         scores = q @ k.mT / math.sqrt(q.shape[-1])  # [..., H, T, T]
         if mask is None:
             mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).tril()

@@ -64,11 +64,19 @@ def _to_counts_and_indices(blocks: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def run_flex_attention(q: Tensor, k: Tensor, v: Tensor, mask: BlockMask) -> Tensor:
-    """Run FlexAttention on [..., H, T, K] tensors, flattening all leading dimensions into the batch dimension."""
+    """Run FlexAttention on [..., H, T, K] tensors, flattening all leading dimensions into the batch dimension.
+
+    Keys and values may have fewer heads than the queries (grouped-query attention).
+    """
     key_size, value_size = q.shape[-1], v.shape[-1]
     # Pad small heads with zeros, which changes neither the scores nor the original output channels.
     q, k, v = (F.pad(x, (0, MIN_HEAD_SIZE - x.shape[-1])) if x.shape[-1] < MIN_HEAD_SIZE else x for x in (q, k, v))
     output = flex_attention(
-        q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), block_mask=mask, scale=1 / math.sqrt(key_size)
+        q.flatten(0, -4),
+        k.flatten(0, -4),
+        v.flatten(0, -4),
+        block_mask=mask,
+        scale=1 / math.sqrt(key_size),
+        enable_gqa=k.shape[-3] != q.shape[-3],
     )
     return output[..., :value_size].unflatten(0, q.shape[:-3])

@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 
-from llama_c4.model.hooks import is_transformed
+from llama_c4.model.hooks import calls_original_forward, has_hooks, is_transformed
 from llama_c4.model.ops.higher_order import reject_double_backward
 
 CPUINFO = Path("/proc/cpuinfo")
@@ -56,6 +56,32 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
     if emulates_bfloat16(x.device) and not is_transformed():
         return _EmulatedBFloat16Linear.apply(x, weight)
     return _matmul(x, weight)
+
+
+class WorkerLinear(nn.Linear):
+    """Applies worker i's matrix to x[i]."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return linear(x, self.weight)
+
+
+def is_plain_linear(module: nn.Module) -> bool:
+    """Check that calling a module computes `linear(x, module.weight)` with an ordinary weight, and does nothing else."""
+    return (
+        type(module) in (nn.Linear, WorkerLinear)
+        and calls_original_forward(module, type(module))
+        and not has_hooks(module)
+        and module.bias is None
+        and is_plain_weight(module.weight)
+    )
+
+
+def is_plain_weight(weight: object) -> bool:
+    """Check for an ordinary float32 or float64 tensor.
+
+    Tensor subclasses, such as quantized weights, may implement F.linear but not the operations that fuse weights.
+    """
+    return isinstance(weight, Tensor) and type(weight) in (nn.Parameter, Tensor) and weight.dtype.itemsize >= 4
 
 
 def _matmul(x: Tensor, weight: Tensor) -> Tensor:
