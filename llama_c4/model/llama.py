@@ -172,6 +172,7 @@ class Llama(LinearHeadModel):
         dtype: Parameter dtype, float32 or float64.
         products: The dtype of matmuls under autocast. Defaults to `dtype`. If `attention` names a specific kernel,
             that kernel is tested with this dtype, and is used only for inputs of this dtype.
+        initialize: False leaves the parameters uninitialized, for a caller that loads a checkpoint next.
 
     Raises:
         ConfigError: The selected attention kernel cannot run on this device.
@@ -188,6 +189,7 @@ class Llama(LinearHeadModel):
         device: torch.device | str | None = None,
         dtype: torch.dtype = torch.float32,
         products: torch.dtype | None = None,
+        initialize: bool = True,
     ) -> None:
         super().__init__()
         _check_config(config, dtype)
@@ -209,7 +211,7 @@ class Llama(LinearHeadModel):
             for name, p in list(module.named_parameters(recurse=False)):
                 setattr(module, name, nn.Parameter(torch.empty(p.shape, device=device, dtype=dtype)))
         self.rotary.to(dtype).to_empty(device=device)
-        if device.type != "meta":
+        if initialize and device.type != "meta":
             init_weights(self, seed)
 
     @property
@@ -284,6 +286,7 @@ def build_model(
     loss: LossImpl = "chunked",
     products: torch.dtype | None = None,
     num_workers: int | None = None,
+    initialize: bool = True,
 ) -> Llama:
     """Build a Llama with its fast path, without touching the global RNG state. See `Llama` for options and errors.
 
@@ -301,7 +304,16 @@ def build_model(
     if not isinstance(seed, int) and len(seed) != num_workers:
         raise ValueError(f"got {len(seed)} seeds for {num_workers} workers; expected one seed per worker")
     seeds = [seed] * (num_workers or 1) if isinstance(seed, int) else seed
-    model = Llama(config, seed=seeds[0], attention=attention, loss=loss, device=device, dtype=dtype, products=products)
+    model = Llama(
+        config,
+        seed=seeds[0],
+        attention=attention,
+        loss=loss,
+        device=device,
+        dtype=dtype,
+        products=products,
+        initialize=initialize,
+    )
     model.fast_path = FusedLlama.for_attention(attention)
     if num_workers is not None:
         add_worker_axis(model, seeds)

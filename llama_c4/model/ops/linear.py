@@ -66,7 +66,7 @@ class WorkerLinear(nn.Linear):
 
 
 def is_plain_linear(module: nn.Module) -> bool:
-    """Check that calling a module computes `linear(x, module.weight)` with an ordinary weight, and does nothing else."""
+    """Check that calling a module computes `linear(x, module.weight)` with an ordinary weight, and nothing else."""
     return (
         type(module) in (nn.Linear, WorkerLinear)
         and calls_original_forward(module, type(module))
