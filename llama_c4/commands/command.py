@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 OVERRIDES_HELP = "Hydra overrides, GROUP=CHOICE or KEY=VALUE, such as model=50m optim.lr=1e-3"
 CHECKPOINT_HELP = (
-    "a run folder (uses its latest checkpoint), an epoch checkpoint such as RUN/checkpoints/epoch-0004, or a "
-    "checkpoint file (.pt)"
+    "a run folder (uses its latest checkpoint), an epoch checkpoint such as RUN/checkpoints/epoch-0004, a "
+    "checkpoint file (.pt), an export, a transformers folder, or a Hugging Face Hub name (ORG/NAME[@REVISION])"
 )
 WORKER_HELP = "in packed (decentralized) runs, use worker K (counted from 0) instead of the workers' mean"
 RATE_HELP = (
@@ -215,10 +215,10 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
     """Validate a run or checkpoint path and return the path to read.
 
     For a run that was exported as a dataset (`llama-c4 export --as dataset`), return a run folder that links to its
-    files.
+    files. For a Hub name, return `ORG/NAME@COMMIT`.
 
     Args:
-        path: A run folder or checkpoint.
+        path: A run folder, a checkpoint or a Hub name.
         worker: The index of one model replica of a simulated decentralized run, or None.
 
     Raises:
@@ -226,8 +226,11 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
         ConfigError: The run's config.yaml has no such worker. This is checked here, before torch is imported.
     """
     from llama_c4.checkpoint.paths import check_path_exists
+    from llama_c4.config.pretrained.source import find_pretrained
     from llama_c4.run.published.import_run import resolve_weights_path
 
+    if not path.exists() and (pretrained := find_pretrained(path)) is not None:
+        return Path(pretrained.name)
     check_path_exists(path)
     path = resolve_weights_path(path)
     run_dir = next((p for p in (path, *path.absolute().parents[:2]) if (p / "config.yaml").is_file()), None)

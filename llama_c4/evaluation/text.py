@@ -1,8 +1,8 @@
-"""Text generation and scoring. As in training, every text is preceded by an EOS token."""
+"""Text generation and scoring. Every text follows a BOS token, which by default is the EOS token, as in training."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 import torch
 
@@ -16,14 +16,22 @@ from llama_c4.runtime.torch_modes import preserve_state
 
 
 def generate_text(
-    model: LanguageModel, tokenizer: Tokenizer, text: str, sampling: Sampling, *, runtime: Runtime
+    model: LanguageModel,
+    tokenizer: Tokenizer,
+    text: str,
+    sampling: Sampling,
+    *,
+    runtime: Runtime,
+    bos_id: int | None = None,
+    eos_ids: Collection[int] = (),
 ) -> Iterator[str]:
-    """Generate a continuation of `text` as a stream of strings, stopping early at an EOS token.
+    """Generate a continuation of `text` as a stream of strings, stopping early at any of `eos_ids` (default: EOS).
 
     An incomplete final character is dropped. Errors from `generate_tokens` and `Tokenizer.encode` propagate.
     """
     prompt = tokenizer.encode(text)
-    tokens = generate_tokens(model, [tokenizer.eos_id, *prompt], sampling, eos_id=tokenizer.eos_id, runtime=runtime)
+    start, eos_ids = tokenizer.eos_id if bos_id is None else bos_id, eos_ids or (tokenizer.eos_id,)
+    tokens = generate_tokens(model, [start, *prompt], sampling, eos_id=eos_ids, runtime=runtime)
 
     def next_token() -> int | None:
         with preserve_state(model):  # per token, because the caller may use the model between tokens
@@ -32,16 +40,20 @@ def generate_text(
     return tokenizer.decode_stream(iter(next_token, None), prompt=prompt)
 
 
-def compute_text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime) -> float:
+def compute_text_loss(
+    model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime, bos_id: int | None = None
+) -> float:
     """Compute the mean loss of a text, in nats per token.
 
-    Every token of the text is predicted, and the first is predicted from an EOS token. No EOS token is appended. As in
+    Every token of the text is predicted, and the first is predicted from the BOS token. No EOS token is appended. As in
     validation, a text longer than the context is split into independent sequences of `context_length` tokens.
 
     Raises:
         DataError: The text has no tokens.
     """
-    tokens = torch.tensor([tokenizer.eos_id, *tokenizer.encode(text)], device=runtime.device)
+    tokens = torch.tensor(
+        [tokenizer.eos_id if bos_id is None else bos_id, *tokenizer.encode(text)], device=runtime.device
+    )
     if len(tokens) < 2:
         raise DataError("cannot compute the loss of an empty text. Pass at least one token.")
     inputs_and_targets = [

@@ -8,7 +8,7 @@ Notation: T context length, V vocabulary size.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import cast
 
 import torch
@@ -25,11 +25,15 @@ from llama_c4.runtime.seeding import make_generator
 
 
 class CachedDecoder:
-    """Incremental decoder with a KV cache, for a Llama on its fast path. The weights must not change meanwhile."""
+    """Incremental decoder with a KV cache, for a Llama on its fast path. The weights must not change meanwhile.
 
-    def __init__(self, model: Llama) -> None:
+    Args:
+        capacity: The most tokens that will be fed, which sizes the cache. None uses the context length.
+    """
+
+    def __init__(self, model: Llama, capacity: int | None = None) -> None:
         self._model = model
-        self._caches = [KVCache(model.config.context_length) for _ in model.layers]
+        self._caches = [KVCache(capacity or model.config.context_length) for _ in model.layers]
         self._tokens: Tensor | None = None
         self._backend = cast("FusedLlama", model.fast_path).get_backend(model.device)
 
@@ -84,12 +88,12 @@ def _can_cache(model: LanguageModel) -> bool:
     return isinstance(model, Llama) and model.can_use_fast_path()
 
 
-def _build_decoder(model: LanguageModel) -> CachedDecoder | UncachedDecoder:
-    return CachedDecoder(cast("Llama", model)) if _can_cache(model) else UncachedDecoder(model)
+def _build_decoder(model: LanguageModel, capacity: int) -> CachedDecoder | UncachedDecoder:
+    return CachedDecoder(cast("Llama", model), capacity) if _can_cache(model) else UncachedDecoder(model)
 
 
 def generate_tokens(
-    model: LanguageModel, tokens: Sequence[int], sampling: Sampling, *, eos_id: int, runtime: Runtime
+    model: LanguageModel, tokens: Sequence[int], sampling: Sampling, *, eos_id: int | Collection[int], runtime: Runtime
 ) -> Iterator[int]:
     """Generate a continuation of `tokens`, one token at a time.
 
@@ -98,22 +102,24 @@ def generate_tokens(
 
     Args:
         tokens: The prompt, at least one token.
-        eos_id: End-of-document token. It stops generation and is not yielded.
+        eos_id: One or several end-of-document tokens. They stop generation and are not yielded.
 
     Raises:
         DivergedError: The logits are not finite.
     """
     context_length, rng = model.config.context_length, make_generator(sampling.seed, "text")
-    sequence, pending, decoder = list(tokens), list(tokens), _build_decoder(model)
+    eos_ids = eos_id if isinstance(eos_id, Collection) else (eos_id,)
+    capacity = min(context_length, len(tokens) + sampling.tokens)  # a pretrained model's context can be very long
+    sequence, pending, decoder = list(tokens), list(tokens), _build_decoder(model, capacity)
     for _ in range(sampling.tokens):
         if decoder.num_tokens + len(pending) > context_length:
-            pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model)
+            pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model, capacity)
         elif isinstance(decoder, CachedDecoder) and not _can_cache(model):  # the caller changed the model meanwhile
             pending, decoder = sequence[-(decoder.num_tokens + len(pending)) :], UncachedDecoder(model)
         with torch.no_grad(), runtime.autocast():  # must not enclose `yield`, or it would affect the caller
             logits = decoder.feed(torch.tensor(pending, device=runtime.device))
         token = sample_token(logits, sampling, rng)
-        if token == eos_id:
+        if token in eos_ids:
             return
         yield token
         sequence.append(token)

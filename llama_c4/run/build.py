@@ -216,8 +216,10 @@ def _format_rebuild_hint(config: RunConfig) -> str:
     return f"; if it was deleted, prepare it again in another folder:\n  llama-c4 prepare {args}"
 
 
-def build_run_model(config: RunConfig, runtime: Runtime) -> LanguageModel:
+def build_run_model(config: RunConfig, runtime: Runtime, *, initialize: bool = True) -> LanguageModel:
     """Build the model and initialize its weights from the run's seed.
+
+    With `initialize=False`, a Llama's weights are left uninitialized, for a caller that loads weights next.
 
     Raises:
         ConfigError: The attention backend is not available, or a custom model cannot be constructed.
@@ -228,7 +230,7 @@ def build_run_model(config: RunConfig, runtime: Runtime) -> LanguageModel:
     if isinstance(config.model, SpeedrunConfig):
         model: LanguageModel = build_speedrun(config.model, seed=seed, **_resolve_model_options(config, runtime))
     else:
-        model = build_model(config.model, seed=seed, **_resolve_model_options(config, runtime))
+        model = build_model(config.model, seed=seed, initialize=initialize, **_resolve_model_options(config, runtime))
     model.recompute = config.runtime.recompute
     return model
 

@@ -12,11 +12,20 @@ from pathlib import Path
 from typing import Any, Literal, final
 
 from llama_c4.checkpoint.huggingface import read_weights_file
-from llama_c4.checkpoint.paths import WEIGHTS_FILE, find_config_folder, find_run_folder, find_standalone_weights
+from llama_c4.checkpoint.huggingface_weights import LazyWeights
+from llama_c4.checkpoint.paths import (
+    TOKENIZER_FILE,
+    WEIGHTS_FILE,
+    find_config_folder,
+    find_run_folder,
+    find_standalone_weights,
+)
 from llama_c4.checkpoint.weights import StoredWeights, Weights, load_weights
-from llama_c4.config.compose import load_config, parse_config
-from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.compose import load_config, parse_config, to_yaml
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.pretrained.hub import parse_hub_name
+from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
@@ -30,6 +39,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.model_tokenizer import find_tokenizer
+from llama_c4.run.pretrained import PretrainedWeights, read_pretrained
 from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.run.stored_model import resolve_stored_model
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
@@ -57,8 +67,11 @@ class LoadedRun:
     """A trained model with its config, tokenizer and records, as returned by `load`.
 
     Attributes:
-        path: The checkpoint or export that the weights were loaded from.
-        config: The run's config.
+        path: The checkpoint or export that the weights were loaded from. For a Hub model, `ORG/NAME@COMMIT`.
+        config: The run's config. For a foreign model, `model.context_length` is the longest supported sequence, and the
+            training and data settings are placeholders.
+        pretrained: The files and description of a model in the transformers format; None for other formats.
+        is_foreign: The model is in the transformers format, and no llama_c4 config describes its training.
         model: A `torch.nn.Module`: token ids [B, T] → logits [B, T, V]. For a custom model, this is your own module.
     """
 
@@ -68,6 +81,8 @@ class LoadedRun:
         self.weights, self.runtime = weights, runtime
         # The weights with their checkpoint's metadata; None if they come from a plain safetensors file.
         self.state = weights if isinstance(weights, StoredWeights) else None
+        self.pretrained = weights.pretrained if isinstance(weights, PretrainedWeights) else None
+        self.is_foreign = isinstance(weights, PretrainedWeights) and weights.is_foreign
 
     def take(self, worker: int | None) -> LanguageModel:
         """Load one worker's weights into the model, and return the model.
@@ -77,9 +92,13 @@ class LoadedRun:
         Raises:
             CheckpointError: There is no such worker, or the weights do not fit the model.
         """
-        weights = dict(self.weights.select(worker))
+        weights = self.weights.select(worker)
+        if isinstance(weights, LazyWeights):  # already verified; `load_state_dict` would hold all tensors at once
+            for name, tensor in self.language_model.state_dict().items():
+                tensor.copy_(weights[name])
+            return self.language_model
         try:
-            self.language_model.load_state_dict(weights)
+            self.language_model.load_state_dict(dict(weights))
         except RuntimeError as error:
             raise CheckpointError(
                 f"{self.path}: the weights do not fit the model ({' '.join(str(error).split())[:400]}). If its code "
@@ -89,7 +108,20 @@ class LoadedRun:
 
     @cached_property
     def cache(self) -> TokenCache:
-        """The token cache that the model was trained on. Raises the errors of `open_trained_cache`."""
+        """The token cache that the model was trained on. Raises the errors of `open_trained_cache`.
+
+        For a foreign model, this is the cache in `data.cache_dir`, which must have the model's tokenizer.
+        """
+        if isinstance(self.weights, PretrainedWeights) and self.weights.is_foreign:
+            if not self.weights.has_cache:
+                pretrained = self.weights.pretrained
+                tokenizer = pretrained.repository or pretrained.folder / TOKENIZER_FILE
+                raise DataError(
+                    f"{self.path} was not trained by llama_c4, so it has no token cache. Prepare one with its "
+                    f"tokenizer (`llama-c4 prepare data.tokenizer={tokenizer} data.cache_dir=FOLDER`), and add "
+                    "data.cache_dir=FOLDER."
+                )
+            return TokenCache.open(Path(self.config.data.cache_dir))
         identity = None if self.state is None else self.state.header.cache_identity
         return open_trained_cache(self.config, identity, checkpoint=self.path)
 
@@ -103,6 +135,17 @@ class LoadedRun:
         """
         return find_tokenizer(self.config, self.weights)
 
+    @property
+    def eos_ids(self) -> tuple[int, ...]:
+        """The tokens that end a text: those in a config.json, or else the document separator."""
+        return (self.pretrained.eos_ids if self.pretrained else ()) or (self.tokenizer.eos_id,)
+
+    @property
+    def bos_id(self) -> int:
+        """The token that starts a text: the `bos_token_id` in a config.json, or else the document separator."""
+        bos_id = self.pretrained.bos_id if self.pretrained else None
+        return self.tokenizer.eos_id if bos_id is None else bos_id
+
     def generate(
         self,
         text: str = "",
@@ -114,8 +157,8 @@ class LoadedRun:
     ) -> str:
         """Generate a continuation of a prompt, and return the prompt followed by the continuation.
 
-        The prompt starts a new document, as in training. Generation stops after `tokens` tokens or at the
-        end-of-document token. When the text outgrows `config.model.context_length`, the context is cut to its most
+        The prompt starts a new document, after `bos_id`. Generation stops after `tokens` tokens or at any of
+        `eos_ids`. When the text outgrows `config.model.context_length`, the context is cut to its most
         recent half.
 
         Args:
@@ -141,19 +184,26 @@ class LoadedRun:
     ) -> Iterator[str]:
         """Yield the continuation piece by piece as it is generated, without the prompt. See `generate`."""
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
-        return generate_text(self.language_model, self.tokenizer, text, sampling, runtime=self.runtime)
+        return generate_text(
+            self.language_model,
+            self.tokenizer,
+            text,
+            sampling,
+            runtime=self.runtime,
+            bos_id=self.bos_id,
+            eos_ids=self.eos_ids,
+        )
 
     def loss(self, text: str) -> float:
         """Compute the mean cross-entropy of a text, in nats per token.
 
-        Every token of the text is scored. The first token is predicted from the document separator, and no final
-        separator is scored. A text longer than `config.model.context_length` is split into independent sequences, as in
-        validation.
+        Every token of the text is scored. The first token is predicted from `bos_id`, and no final separator is scored.
+        A text longer than `config.model.context_length` is split into independent sequences, as in validation.
 
         Raises:
             UserError: The tokenizer is unavailable, or the text is empty.
         """
-        return compute_text_loss(self.language_model, self.tokenizer, text, runtime=self.runtime)
+        return compute_text_loss(self.language_model, self.tokenizer, text, runtime=self.runtime, bos_id=self.bos_id)
 
     def records(self, kind: str = "train") -> list[dict[str, Any]]:
         """Return the run's metric records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
@@ -164,7 +214,7 @@ class LoadedRun:
         Raises:
             UserError: The kind is unknown, or the weights are not inside their run folder.
         """
-        folder = find_run_folder(self.path)
+        folder = None if self.is_foreign else find_run_folder(self.path)
         if folder is None:
             raise CheckpointError(f"{self.path} is not inside a run folder; load the run folder to read its records")
         errors: list[str] = []
@@ -185,12 +235,14 @@ def load(
     device: Literal["auto", "cpu", "cuda"] = "auto",
     cache_dir: str | Path | None = None,
     trust_code: bool = False,
+    revision: str | None = None,
 ) -> LoadedRun:
-    """Load a trained model on any machine.
+    """Load a trained model on any machine, from a run or from the Hugging Face Hub.
 
     Args:
-        path: A run folder, a run exported as a dataset, an exported model, a checkpoint, or a weights file next to its
-            run's config.yaml. For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a
+        path: A run folder, a run exported as a dataset, an exported model, a checkpoint, a weights file next to its
+            run's config.yaml, a transformers folder, or a Hub name (`ORG/NAME` or `ORG/NAME@REVISION`). Local paths
+            take precedence. For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a
             warning.
         worker: The worker index in a packed run. None selects the mean of all workers.
         device: The device to load to. `auto` uses a GPU if one is available.
@@ -198,9 +250,14 @@ def load(
         trust_code: Build a custom model from the code that was copied into the run folder, and let the run's config
             call any function. Use it only for runs that you trust. By default, the model must be an `nn.Module` class
             in your own environment, and a warning is logged if its code has changed since training.
+        revision: The branch, tag or commit of a Hub model. The default is `main`.
     Raises:
         UserError: The path has nothing to load, the worker or device does not exist, or the model needs `trust_code`.
     """
+    if revision is not None:
+        if parse_hub_name(str(path)) != (str(path), None) or Path(path).exists():
+            raise ConfigError(f"revision={revision!r}: applies only to a Hub name without @, not to {path}. Remove it.")
+        path = f"{path}@{revision}"
     overrides = [] if device == "auto" else [f"runtime.device={device}"]
     if cache_dir is not None:
         overrides.append(format_override("data.cache_dir", str(cache_dir)))
@@ -233,29 +290,17 @@ def open_run(
     Args:
         path: As for `load`.
         overrides: Applied to the run's config.
-        local_overrides: Used instead of `overrides` to build the runtime and the model. None uses `overrides`.
+        local_overrides: Applied after `overrides`, only to build the runtime and the model.
         trust_code: As for `load`.
         strict: Raise an error instead of warning if a custom model's code has changed.
     Raises:
         CheckpointError: There is no valid checkpoint, or `resolve_stored_model` rejects the model.
         ConfigError: An override is invalid, or this machine does not support a setting.
     """
-    override_lists = (overrides, overrides if local_overrides is None else local_overrides)
-    weights: Weights
-    if (file := find_standalone_weights(path)) is None:
-        weights = stored = load_weights(path.parent if path.is_file() and path.name == WEIGHTS_FILE else path)
-        for error in stored.skipped_errors:
-            logger.warning(f"{error}; skipped")
-        config, local_config = (parse_config(stored.header.config, args, source=stored.path) for args in override_lists)
-    else:
-        folder = find_config_folder(file)
-        if folder is None:
-            raise CheckpointError(
-                f"{file}: no config.yaml describes these weights. Copy the config.yaml of their run or export into "
-                "the same folder."
-            )
-        config, local_config = (load_config(folder, args) for args in override_lists)
-        weights = Weights(path=file, weights=read_weights_file(file, config.model), workers={})
+    weights, config = read_model(path, overrides)
+    local_config = (
+        config if local_overrides is None else parse_config(to_yaml(config), local_overrides, source=weights.path)
+    )
     local_config = resolve_stored_model(local_config, weights.path, overrides, trust_code=trust_code, strict=strict)
     if names := [f"callbacks.{name}" for name, callback in config.callbacks.items() if callback.affects_training]:
         logger.warning(
@@ -263,4 +308,28 @@ def open_run(
             "checkpoint, but hooks and replaced modules are not."
         )
     runtime = build_runtime(local_config.runtime)
-    return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime))
+    return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime, initialize=False))
+
+
+def read_model(path: Path, overrides: Sequence[str] = ()) -> tuple[Weights, RunConfig]:
+    """Read the weights and the config of anything that `load` accepts, without building the model or running its code.
+
+    Raises:
+        CheckpointError: The path has nothing to load, or the model is not supported.
+        ConfigError: An override is invalid.
+    """
+    if (pretrained := find_pretrained(path)) is not None:
+        return read_pretrained(pretrained, overrides)
+    if (file := find_standalone_weights(path)) is None:
+        stored = load_weights(path.parent if path.is_file() and path.name == WEIGHTS_FILE else path)
+        for error in stored.skipped_errors:
+            logger.warning(f"{error}; skipped")
+        return stored, parse_config(stored.header.config, overrides, source=stored.path)
+    folder = find_config_folder(file)
+    if folder is None:
+        raise CheckpointError(
+            f"{file}: no config.yaml or config.json describes these weights. Copy the config of their run or export "
+            "into the same folder."
+        )
+    config = load_config(folder, overrides)
+    return Weights(path=file, weights=read_weights_file(file, config.model), workers={}), config

@@ -14,6 +14,7 @@ from llama_c4.data.tokenization.tokenizer import UNUSED_PREFIX, Tokenizer, load_
 from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
 from llama_c4.metrics.readers import read_json
 from llama_c4.run.build import open_trained_cache
+from llama_c4.run.pretrained import PretrainedWeights
 from llama_c4.runtime.atomic_io import format_strict_json
 
 GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
@@ -31,6 +32,15 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
         DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
         CheckpointError: The token cache is not the one that the model was trained on.
     """
+    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
+        pretrained, file = weights.pretrained, weights.pretrained.find_tokenizer_file()
+        tokenizer = Tokenizer(file.read_bytes(), eos_token=pretrained.read_eos_token(), name=pretrained.name)
+        if tokenizer.vocab_size > config.model.vocab_size:
+            raise DataError(
+                f"{file} has {tokenizer.vocab_size} entries, more than vocab_size={config.model.vocab_size} in "
+                "config.json. Use the tokenizer that the model was trained with."
+            )
+        return tokenizer
     data = config.data
     identity, folder = None, weights.path if weights.path.is_dir() else weights.path.parent
     if isinstance(weights, StoredWeights):

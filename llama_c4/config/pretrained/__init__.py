@@ -1,0 +1,1 @@
+"""Locate Hugging Face models and translate their config.json. Does not import torch."""

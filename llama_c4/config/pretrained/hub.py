@@ -1,0 +1,54 @@
+"""Download single files of a model from the Hugging Face Hub, through the standard client and its cache."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+_HUB_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@(\S+))?", re.ASCII)
+
+
+class HubError(Exception):
+    """A download failed. The message gives the reason and the fix, without the repository's name."""
+
+
+def parse_hub_name(name: str) -> tuple[str, str | None] | None:
+    """Split `ORG/NAME` or `ORG/NAME@REVISION` into the repository and the revision. Return None for other text."""
+    match = _HUB_NAME.fullmatch(name)
+    return None if match is None else (match[1], match[2])
+
+
+def download_file(repository: str, filename: str, revision: str | None) -> Path | None:
+    """Download a file, or find it in the Hub cache. Its folder in the cache is named for the commit.
+
+    Returns:
+        The local path, or None if the Hub has no such file, revision or repository.
+    Raises:
+        HubError: The Hub denies access or cannot be reached, or the cache cannot be written.
+    """
+    from huggingface_hub import hf_hub_download  # slow to import
+
+    try:
+        return Path(hf_hub_download(repository, filename, revision=revision))
+    except Exception as error:  # the exception types vary between client releases
+        causes: list[BaseException] = [error]
+        while (cause := causes[-1].__cause__) is not None:
+            causes.append(cause)
+        kinds = {type(cause).__name__ for cause in causes}
+        statuses = {getattr(getattr(cause, "response", None), "status_code", None) for cause in causes}
+        if 404 in statuses or kinds & {"EntryNotFoundError", "RemoteEntryNotFoundError", "HFValidationError"}:
+            return None
+        if denied := statuses & {401, 403}:
+            raise HubError(
+                f"the Hugging Face Hub denied access (HTTP {denied.pop()}), so the model does not exist or is private "
+                "or gated. Check the name, or request access and run `hf auth login`."
+            ) from error
+        if "OfflineModeIsEnabled" in kinds:
+            raise HubError(
+                f"{filename} is not in the Hugging Face cache, and HF_HUB_OFFLINE is set. Unset it to download."
+            ) from error
+        reason = " ".join(str(causes[-1]).split())[:200] or type(causes[-1]).__name__
+        raise HubError(
+            f"{filename} cannot be downloaded from the Hugging Face Hub ({reason}). Check the connection and the "
+            "free space in HF_HOME, or pass a local folder."
+        ) from error
