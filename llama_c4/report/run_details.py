@@ -26,6 +26,7 @@ from llama_c4.report.plotting.palette import get_line_style
 from llama_c4.results.code_versions import CODE_SUFFIX
 from llama_c4.results.labels import find_differing_keys, format_setting_value, spell_key
 from llama_c4.results.run_summary import RunSummary
+from llama_c4.results.sources import SOURCE_KEY
 
 # Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
 MARKER_PATHS = {
@@ -164,6 +165,7 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
             f" {formatting.escape_control_characters(str(message))}" if message else "",
         ),
         element("p.muted", formatting.escape_control_characters(str(run.place))),  # the run's folder
+        _render_origin(run),
         EMPTY_MARKUP if is_only_run else render_metric_cards(run),
         element("h3", "How to reproduce"),
         _render_reproduction(run),
@@ -173,6 +175,15 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
         _render_collapsed("Environment", _render_key_values(flatten_keys(run.environment))),
         attributes={"open": ""} if is_only_run else {},
     )
+
+
+def _render_origin(run: RunSummary) -> Markup:
+    if (origin := run.origin) is None:
+        return EMPTY_MARKUP
+    source = formatting.escape_control_characters(origin.source)
+    if origin.kind == "init":
+        return element("p", f"Initialized from the weights of {source}.")
+    return element("p", f"Branched from {source} after update {origin.update:,} ({origin.targets:,} targets).")
 
 
 def _render_collapsed(title: str, content: Markup) -> Markup:
@@ -230,6 +241,10 @@ def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
     """Render a setting's kind (such as whether it affects the results) and docstring from the current schema."""
     if key.endswith(CODE_SUFFIX):
         return element("td", "recipe"), element("td.muted", "Hash of the code, which differs between these runs.")
+    if key == SOURCE_KEY:
+        return element("td", "recipe"), element(
+            "td.muted", "The source, and for a branch the update of its checkpoint."
+        )
     leaf = leaves().get(to_schema_key(key))
     kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
     return element("td", kind), element("td.muted", doc)

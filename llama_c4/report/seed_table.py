@@ -78,8 +78,9 @@ def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[s
 
 
 def _format_seed_counts(recipe: RecipeRuns) -> str:
-    """Format the number of runs, and how many of them diverged or are unfinished."""
+    """Format the number of runs (for branches, of trunks), and how many of them diverged or are unfinished."""
     diverged = sum(run.is_diverged for run in recipe.runs)
     unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)  # `draw` is a run's seeds
     parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
-    return ", ".join(filter(None, [formatting.format_integer(len(recipe.runs)), *parts]))
+    count = len({run.draw for run in recipe.runs}) if recipe.runs[0].is_branch else len(recipe.runs)
+    return ", ".join(filter(None, [formatting.format_integer(count), *parts]))

@@ -15,10 +15,11 @@ from statistics import fmean
 
 from llama_c4.config.formatting import quote_path
 from llama_c4.metrics.formatting import escape_control_characters
-from llama_c4.results.code_versions import distinguish_code
+from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
-from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
+from llama_c4.results.run_summary import RunSummary, merge_runs
+from llama_c4.results.sources import DATA_SEED, SEED_KEY, get_seeds, list_branch_warnings
 from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN
 
 _MAX_LISTED_RUNS = 4
@@ -39,14 +40,18 @@ class RecipeRuns:
     def losses(self) -> dict[Hashable, float]:
         """Seed → final loss on the full validation split, in nats per token; NaN if the run diverged.
 
-        Runs without a final loss are omitted. If several runs have the same seed, the first is used.
+        Runs without a final loss are omitted. If several runs have the same seed, the first is used. Branches of one
+        trunk with different seeds of their own give one loss, their mean.
         """
         return self.collect_losses(get_final_loss)
 
     def collect_losses(self, get_loss: Callable[[RunSummary], float | None]) -> dict[Hashable, float]:
         """Map seeds to losses like `losses`, but take each run's loss from `get_loss`."""
-        losses = {run.draw: math.nan if run.is_diverged else get_loss(run) for run in reversed(self.runs)}
-        return {seed: loss for seed, loss in reversed(losses.items()) if loss is not None}
+        losses: dict[Hashable, dict[Hashable, float]] = {}
+        for run in self.runs:
+            if (loss := math.nan if run.is_diverged else get_loss(run)) is not None:
+                losses.setdefault(run.draw, {}).setdefault(get_seeds(run.settings), loss)
+        return {seed: fmean(dependent.values()) for seed, dependent in losses.items()}
 
 
 def get_final_loss(run: RunSummary) -> float | None:
@@ -61,6 +66,11 @@ def get_final_loss(run: RunSummary) -> float | None:
     if run.result.get("status") == "finished" and "update" in evaluated:
         is_final_checkpoint = evaluated["update"] == run.result.get("update")
     return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
+
+
+def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about runs that have different code, or that are not independent."""
+    return [*list_code_warnings(runs), *list_branch_warnings(runs)]
 
 
 def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
@@ -89,7 +99,7 @@ def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRun
     """Find the configurations on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     groups: dict[str, list[RunSummary]] = {}
     # Also group by parent folder, because runs in different folders may have been trained with different code.
-    for run in next(iter(group_by_corpus(distinguish_code(runs)).values())):
+    for run in next(iter(group_by_corpus(merge_runs(runs)).values())):
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
     recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
     return [

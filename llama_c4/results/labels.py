@@ -16,7 +16,7 @@ from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
 from llama_c4.metrics import formatting
 from llama_c4.results.code_versions import CODE_SUFFIX
-from llama_c4.results.run_summary import DATA_SEED, SEED_KEY
+from llama_c4.results.sources import DATA_SEED, SEED_KEY, SOURCE_KEY
 
 Settings = Mapping[str, Any]
 
@@ -80,6 +80,8 @@ def spell_key(key: str) -> str:
 
 def _shorten_key(key: str) -> str:
     """Keep a key's last part before any `_target_` and, for a parameter group, auxiliary loss or callback, its name."""
+    if key == SOURCE_KEY:
+        return "from"
     name = "code" if key.endswith(CODE_SUFFIX) else spell_key(key).removesuffix("._target_").rpartition(".")[2]
     prefix = next((prefix for prefix in _ENTRY_PREFIXES if key.startswith(prefix)), None)
     if prefix is None or key == f"{prefix}{name}.class_path":

@@ -22,6 +22,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from llama_c4.checkpoint.origin import Origin, read_origin
 from llama_c4.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
 from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.errors import CheckpointError
@@ -32,13 +33,21 @@ from llama_c4.metrics.readers import read_json, read_lines, read_settings
 from llama_c4.metrics.records import Record
 from llama_c4.published.linked_folder import as_run_folder, is_published
 from llama_c4.results.code_versions import distinguish_code
+from llama_c4.results.sources import (
+    DATA_SEED,
+    SEED_KEY,
+    SOURCE_KEY,
+    STORED_SOURCE_KEYS,
+    get_seeds,
+    get_trunk_seeds,
+    identify_source,
+    relate_runs,
+)
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
 
 logger = get_logger(__name__)
 
-SEED_KEY = "runtime.seed"
-DATA_SEED = "runtime.data_seed"
 LIVE_STATES = ("starting", "training", "evaluating")
 _EVALUATION_DATA_KEYS = (
     *("evaluation.subset_blocks", "evaluation.subset_seed", "evaluation.context_length"),
@@ -56,7 +65,7 @@ class RunSummary:
 
     Attributes:
         settings: Dotted key → value from config.yaml, in file order, except for `other_settings`. See also
-            `code_versions.distinguish_code`.
+            `code_versions.distinguish_code` and `sources`.
         status: Contents of status.json; empty if the file is missing.
         result: Contents of result.json; empty until the run has ended.
         environment: Contents of environment.json.
@@ -70,8 +79,10 @@ class RunSummary:
         published: The original folder of a published run; otherwise None. Such a run is read through `path`, a folder
             of links to its files.
         other_settings: The entries of config.yaml that never distinguish runs: callbacks that only observe, a custom
-            model's parameter counts, and unset options of parameter groups.
+            model's parameter counts, unset options of parameter groups, and the path and digest of a source.
         code: The recorded versions of the user's code.
+        origin: Contents of origin.json; None if the run started from random weights.
+        parent: The run that this run was branched from, if both were read together.
     """
 
     path: Path
@@ -89,6 +100,8 @@ class RunSummary:
     published: Path | None = None
     other_settings: Mapping[str, Any] = field(default_factory=dict)
     code: Versions = field(default_factory=dict)
+    origin: Origin | None = None
+    parent: RunSummary | None = field(default=None, repr=False)
 
     @property
     def name(self) -> str:
@@ -207,10 +220,20 @@ class RunSummary:
 
     @property
     def draw(self) -> Hashable:
-        """The run's seeds, as a key for pairing runs: the seed, or (seed, data seed) if the two differ."""
-        seed = tuple(self.seed) if isinstance(self.seed, list) else self.seed
-        data_seed = self.settings.get(DATA_SEED)
-        return seed if data_seed in (None, seed) else (seed, data_seed)
+        """The run's seeds, as a key for pairing runs: the seed, or (seed, data seed) if the two differ.
+
+        A branch has the seeds of its trunk, because the branches of one trunk are not independent.
+        """
+        return get_trunk_seeds(self) if self.is_branch else get_seeds(self.settings)
+
+    @property
+    def is_branch(self) -> bool:
+        return get_trunk_seeds(self) is not None
+
+    @property
+    def run_id(self) -> str | None:
+        run_id = self.status.get("run_id") or self.result.get("run_id")
+        return str(run_id) if run_id else None
 
     @property
     def update(self) -> int | None:
@@ -278,7 +301,8 @@ def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:
         return True
     is_new_section = key.startswith(("model.", "optim.groups.", "aux_losses.", "callbacks."))
     is_unset_option = key.startswith("optim.groups.") and ".init_args." not in key and settings[key] is None
-    return key in COUNTED_KEYS or is_unset_option or (is_new_section and key.endswith(".init_args"))
+    is_derived = key in (*COUNTED_KEYS, *STORED_SOURCE_KEYS)
+    return is_derived or is_unset_option or (is_new_section and key.endswith(".init_args"))
 
 
 def read_run(run_dir: Path) -> RunSummary:
@@ -302,11 +326,19 @@ def read_run(run_dir: Path) -> RunSummary:
     except CheckpointError as error:
         code = {}
         errors.append(str(error))
+    try:
+        origin = read_origin(run_dir)
+    except CheckpointError as error:
+        origin = None
+        errors.append(str(error))
+    if source := identify_source(settings, origin):
+        settings = {**settings, SOURCE_KEY: source}
     return RunSummary(
         path=run_dir.resolve(),
         settings={key: value for key, value in settings.items() if key not in other_settings},
         other_settings=other_settings,
         code=code,
+        origin=origin,
         status=status,
         result=read_json(run_dir / "result.json", errors),
         environment=read_json(run_dir / "environment.json", errors),
@@ -333,12 +365,12 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
         raise CheckpointError(f"{folder} is not a folder. Pass the folder that contains the runs (run.output_dir).")
     runs = [read_run(path) for path in _read_planned_runs(folder) or find_run_folders(folder)]
     _warn_about_foreign_runs(runs)
-    return distinguish_code(runs, pool_code=pool_code)
+    return merge_runs(runs, pool_code=pool_code)
 
 
 def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[RunSummary]:
-    """Combine runs that were read separately: remove duplicates, and distinguish their code as `scan` does."""
-    return distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code)
+    """Combine runs that were read separately: remove duplicates, and distinguish their code and their sources."""
+    return relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
 
 
 def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:

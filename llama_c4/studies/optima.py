@@ -22,8 +22,7 @@ from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
-from llama_c4.results.code_versions import list_code_warnings
-from llama_c4.results.final_losses import RecipeRuns, format_evaluate_command, group_by_recipe
+from llama_c4.results.final_losses import RecipeRuns, format_evaluate_command, group_by_recipe, list_pooling_warnings
 from llama_c4.results.labels import build_run_labels, find_differing_keys, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
@@ -178,7 +177,7 @@ def estimate_optima(
         tie,
         responses,
         _fit_size_scaling(key, responses),
-        list_code_warnings(runs) + _describe_unused_recipes(key, unused) + _check_runs(responses),
+        list_pooling_warnings(runs) + _describe_unused_recipes(key, unused) + _check_runs(responses),
     )
 
 
@@ -353,10 +352,11 @@ def suggest_next_sweep(optimum: Optimum) -> str:
     """Build the command of a sweep that refines an optimum.
 
     Returns:
-        An empty string if no further sweep would help, or if this llama_c4 release cannot load the run's config.
+        An empty string if no further sweep would help, if the runs are branches, or if this llama_c4 release cannot
+        load the run's config.
     """
     seeds = sorted({run.seed for run in optimum.runs if isinstance(run.seed, int)})
-    if optimum.fit is None or not seeds:
+    if optimum.fit is None or not seeds or optimum.runs[0].is_branch:  # each seed of a branch has its own trunk
         return ""
     values = optimum.values_outside or optimum.values_between
     is_flat = optimum.fit.interval == (None, None) and optimum.fit.minimum is None

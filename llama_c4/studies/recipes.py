@@ -10,9 +10,8 @@ from typing import Any
 
 from llama_c4.log import get_logger
 from llama_c4.metrics.records import Record
-from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
+from llama_c4.results.final_losses import RecipeRuns, group_by_recipe, list_pooling_warnings
 from llama_c4.results.labels import find_differing_keys, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.ranking import RankingEntry, rank_recipes
@@ -45,7 +44,7 @@ def recipes(folder: str | Path, *, pool_code: bool = False) -> list[dict[str, An
         UserError: The folder does not exist.
     """
     runs = scan(Path(folder), pool_code=pool_code)
-    for warning in list_code_warnings(runs):
+    for warning in list_pooling_warnings(runs):
         logger.warning(warning)
     return build_recipe_rows(runs)
 

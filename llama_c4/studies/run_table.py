@@ -23,9 +23,8 @@ from rich.text import Text
 
 from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
-from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import group_by_recipe
+from llama_c4.results.final_losses import group_by_recipe, list_pooling_warnings
 from llama_c4.results.labels import build_run_labels, strip_recipe_hash
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 
@@ -241,7 +240,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     if num_contenders := _count_contenders(runs):
         others = format_count(num_contenders, "other recipe")
         footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
-    footnotes += list_code_warnings(runs)
+    footnotes += list_pooling_warnings(runs)
     return footnotes + [
         f"corrupt: {formatting.escape_control_characters(error)}"
         for run in runs

@@ -14,8 +14,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
-from llama_c4.results.code_versions import list_code_warnings
-from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
+from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe, list_pooling_warnings
 from llama_c4.results.labels import (
     collapse_model_shape,
     find_differing_keys,
@@ -115,7 +114,7 @@ class Study:
 
     @cached_property
     def warnings(self) -> list[str]:
-        skipped = self.table.warnings if self.table else list_code_warnings(self.runs)
+        skipped = self.table.warnings if self.table else list_pooling_warnings(self.runs)
         return [*skipped, *check_losses(self.losses, self.ranking.noise, is_mean=self.is_mean)]
 
     @cached_property

@@ -20,10 +20,16 @@ from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
 from llama_c4.metrics import formatting
 from llama_c4.metrics.records import Record
-from llama_c4.results.code_versions import list_code_warnings
 from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import RecipeRuns, find_recipes_near, get_final_loss, group_by_recipe
+from llama_c4.results.final_losses import (
+    RecipeRuns,
+    find_recipes_near,
+    get_final_loss,
+    group_by_recipe,
+    list_pooling_warnings,
+)
 from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
+from llama_c4.results.sources import get_seeds
 from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
 from llama_c4.stats.seed_variance import Losses, SeedVariance, estimate_moderated_variance
 
@@ -131,7 +137,7 @@ def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> Loss
     if len(precisions) > 1:
         examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
         warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
-    warnings += list_code_warnings(runs)
+    warnings += list_pooling_warnings(runs)
     recipes = group_by_recipe(runs)
     finished_by_path = [[run for run in group if _get_final_loss(run, scope) is not None] for group in runs_by_path]
     if len(recipes) == 1 and len(paths) > 1 and _have_common_seed(finished_by_path):
@@ -139,10 +145,10 @@ def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> Loss
         names = [f"{name} again" if name in names[:index] else name for index, name in enumerate(names)]
         recipes = [RecipeRuns(name, tuple(group)) for name, group in zip(names, finished_by_path, strict=True) if group]
     for recipe in recipes:
-        losses_by_seed: dict[str, set[float | None]] = {}
+        losses_by_seed: dict[tuple[Hashable, Hashable], set[float | None]] = {}
         for run in recipe.runs:
-            losses_by_seed.setdefault(_format_seeds(run.draw), set()).add(_get_final_loss(run, scope))
-        if repeated := [seed for seed, losses in losses_by_seed.items() if len(losses) > 1]:
+            losses_by_seed.setdefault((run.draw, get_seeds(run.settings)), set()).add(_get_final_loss(run, scope))
+        if repeated := [_format_seeds(seed) for (seed, _), losses in losses_by_seed.items() if len(losses) > 1]:
             name = recipe.label or "the recipe"
             warnings.append(f"{name} has runs with different losses for seed {', '.join(repeated)}; using the first")
     table = _build_loss_table(recipes, scope, warnings)
@@ -180,23 +186,26 @@ def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: lis
     runs = [run for recipe in recipes for run in recipe.runs]
     has_digests = all(_read_digests(run) for run in runs)
     fingerprints = {run.path: _read_digests(run) if has_digests else _fingerprint_settings(run) for run in runs}
+    if has_branches := any(run.is_branch for run in runs):  # a shared trunk pairs runs, whatever data follows
+        fingerprints = {run.path: {"blocks": "", "initial_weights": ""} for run in runs}
     losses: dict[str, dict[PairingKey, float]] = {}
     init_digests: dict[PairingKey, set[str]] = {}
     for recipe in recipes:
         first = recipe.runs[0]
         name = recipe.label or first.name
         recipe_losses = losses[str(first.path) if name in losses else name] = {}
+        branch_losses = recipe.collect_losses(lambda run: _get_final_loss(run, scope))
         for run in recipe.runs:
-            loss, pairing_key = (
-                _get_final_loss(run, scope),
-                PairingKey(_format_seeds(run.draw), fingerprints[run.path]["blocks"]),
-            )
+            loss = branch_losses[run.draw] if run.is_branch else _get_final_loss(run, scope)
+            pairing_key = PairingKey(_format_seeds(run.draw), fingerprints[run.path]["blocks"])
             assert loss is not None
             recipe_losses.setdefault(pairing_key, loss)
             init_digests.setdefault(pairing_key, set()).add(fingerprints[run.path]["initial_weights"])
     data = "same data order" if has_digests else "same data settings"
     has_same_init = all(len(digests) == 1 for digests in init_digests.values())
     pairing = f"same initial weights, {data}" if has_same_init else f"{data}, different initial weights"
+    if has_branches:
+        pairing = "same seed of the trunk"
     if not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
         pairing = ""  # for runs of another program, we do not know what the seed controls
     return LossTable(

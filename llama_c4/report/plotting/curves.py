@@ -9,6 +9,7 @@ from functools import reduce
 import numpy as np
 from numpy.typing import NDArray
 
+from llama_c4.metrics.records import Record
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN, PRIOR_DF
@@ -145,9 +146,19 @@ def average_curves(curves: Sequence[Curve]) -> tuple[Curve, Band | None]:
     return Curve(x, y.mean(axis=0)), Band(x, y.min(axis=0), y.max(axis=0))
 
 
-def extract_curve(run: RunSummary, kind: str, field: str) -> Curve:
-    """Extract one field against the token count from the metrics records of one kind, such as `train`."""
-    records = [r for r in run.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
+def extract_curve(run: RunSummary, kind: str, field: str, *, from_parent: bool = False) -> Curve:
+    """Extract one field against the token count from the metrics records of one kind, such as `train`.
+
+    Args:
+        from_parent: Start the curve of a branch at its parent's last point up to the branch point.
+    """
+
+    def select(source: RunSummary) -> list[Record]:
+        return [r for r in source.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
+
+    records = select(run)
+    if from_parent and records and run.parent and run.origin and records[0]["targets"] > run.origin.targets:
+        records = [r for r in select(run.parent) if r["targets"] <= run.origin.targets][-1:] + records
     x = np.array([record["targets"] for record in records], dtype=np.float64)
     return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
 

@@ -118,7 +118,10 @@ class Plot:
             return self.build_curves(run)
         start = self.start_fraction * (run.total_targets or 0)
         layers = (*self.layers, *self.build_layers(run))
-        curves = ((layer, trim_start(extract_curve(run, layer.kind, layer.field), start)) for layer in layers)
+        curves = (
+            (layer, trim_start(extract_curve(run, layer.kind, layer.field, from_parent=not layer.marker_size), start))
+            for layer in layers
+        )
         return [(layer, curve) for layer, curve in curves if len(curve.x)]
 
     def build_series(self, lines: Sequence[Line]) -> list[Series]:

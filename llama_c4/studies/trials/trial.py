@@ -19,9 +19,9 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics.formatting import escape_control_characters
-from llama_c4.results.code_versions import list_code_warnings, list_version_warnings
+from llama_c4.results.code_versions import list_version_warnings
 from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe
+from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe, list_pooling_warnings
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
 from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
 from llama_c4.stats.seed_variance import SeedVariance, estimate_pooled_variance
@@ -183,7 +183,7 @@ class _Recipe:
 
 
 def _get_run_id(run: RunSummary) -> str:
-    return str(run.status.get("run_id") or run.result.get("run_id") or run.name)
+    return run.run_id or run.name
 
 
 def _check_comparable(base: _Recipe, variant: _Recipe, *, pool_code: bool) -> None:
@@ -375,8 +375,8 @@ def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: 
     # The change may be an edit of the code, so only differences within each folder deserve a warning.
     warnings += dict.fromkeys(
         [
-            *list_code_warnings(base.runs),
-            *list_code_warnings(variant.runs),
+            *list_pooling_warnings(base.runs),
+            *list_pooling_warnings(variant.runs),
             *list_version_warnings([*base.runs, *variant.runs]),
         ]
     )
@@ -441,7 +441,7 @@ def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -
                 format_override("run.name", run.name),
             ]
             return [*to_overrides(load_config(run.path)), *location_overrides]
-        if _is_run_folder(recipe) or not seeds:
+        if _is_run_folder(recipe) or not seeds or recipe.runs[0].is_branch:  # another seed needs another trunk
             return None
         unused = {int(seed) for seed in baseline_seeds if seed.isdecimal()} - set(seeds)
         seed = min(unused, default=max(seeds) + 1)
