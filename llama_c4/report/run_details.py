@@ -242,9 +242,7 @@ def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
     if key.endswith(CODE_SUFFIX):
         return element("td", "recipe"), element("td.muted", "Hash of the code, which differs between these runs.")
     if key == SOURCE_KEY:
-        return element("td", "recipe"), element(
-            "td.muted", "The source, and for a branch the update of its checkpoint."
-        )
+        return element("td", "recipe"), element("td.muted", "The source and, for a branch, its update.")
     leaf = leaves().get(to_schema_key(key))
     kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
     return element("td", kind), element("td.muted", doc)

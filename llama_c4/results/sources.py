@@ -81,7 +81,7 @@ def relate_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
 def _name_source(origins: Sequence[Origin]) -> str:
     """Name a source by its folder or Hub name, and a branch point by its update: `trunk@200`, or `trunk-s*@200`."""
     names = sorted({PurePath(origin.path or origin.source).name for origin in origins})
-    name = names[0] if len(names) == 1 else f"{os.path.commonprefix(names)}*"
+    name = names[0] if len(names) == 1 else f"{os.path.commonprefix(names)}*"  # noqa: RUF071 (not paths)
     return f"{name}@{origins[0].update}" if origins[0].kind == "branch" else name
 
 

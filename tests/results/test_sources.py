@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 from statistics import fmean
 
+import numpy as np
 import pytest
 from scipy import stats
 
@@ -13,6 +14,7 @@ from llama_c4.report.run_details import render_run_details
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import read_run, scan
 from llama_c4.studies.comparison import compare
+from llama_c4.studies.ranking import rank_recipes
 from llama_c4.studies.study import read_final_losses
 from tests.fake_runs import BATCH_TOKENS, healthy, write_run
 
@@ -130,3 +132,15 @@ def test_the_line_of_a_branch_starts_on_its_parent(tmp_path):
     alone = extract_curve(replace(branch, parent=None), "train", "loss", from_parent=True)
     assert list(alone.x) == list(curve.x[1:])
     assert f"after update {BRANCH_UPDATE}" in render_run_details([branch])
+
+
+@pytest.mark.slow
+def test_error_rates_when_the_trunk_explains_most_of_the_variance():
+    rng, covered, false_positives = np.random.default_rng(0), [], []
+    for _ in range(400):
+        losses = 3 + 0.003 * (0.95**0.5 * rng.normal(size=2) + 0.05**0.5 * rng.normal(size=(6, 2)))
+        entries = rank_recipes({str(index): dict(enumerate(row)) for index, row in enumerate(losses)}).entries
+        covered += [abs(entry.loss - 3) <= entry.reach for entry in entries]
+        false_positives.append(not all(entry.may_be_best for entry in entries))
+    assert fmean(false_positives) <= 0.05
+    assert fmean(covered) == pytest.approx(0.88, abs=0.02)
