@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from llama_c4.run.inference import load
     from llama_c4.studies.recipes import recipes
     from llama_c4.studies.trials.trial import trial
+    from llama_c4.tasks.entry import load_harness_model
     from llama_c4.trainer.callback import Callback, TrainingContext
 
 __version__ = "0.6.0"
@@ -24,6 +25,7 @@ __all__ = [
     "UserError",
     "compose",
     "load",
+    "load_harness_model",
     "prepare",
     "recipes",
     "train",
@@ -37,6 +39,7 @@ _MODULE_BY_EXPORT = {
     "UserError": "llama_c4.config.errors",
     "compose": "llama_c4.api.config",
     "load": "llama_c4.run.inference",
+    "load_harness_model": "llama_c4.tasks.entry",
     "prepare": "llama_c4.api.preparation",
     "recipes": "llama_c4.studies.recipes",
     "train": "llama_c4.api.training",

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
+from dataclasses import asdict, fields
+from pathlib import Path
 
 from llama_c4.commands.command import Command, add_pool_code, add_statistics_options, resolve_run_path
 from llama_c4.commands.comparison_options import (
@@ -14,7 +17,8 @@ from llama_c4.commands.comparison_options import (
     check_format,
     load_table,
 )
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.studies.loss_table.options import TableOptions
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -23,6 +27,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_format(parser)
     add_pairing(parser)
     add_pool_code(parser)
+    help_text = "compare only the results of `evaluate --tasks`, item by item; default: all tasks that the runs share"
+    parser.add_argument("--tasks", nargs="*", action="extend", metavar="TASKS", help=help_text)
     add_table_options(parser)
 
 
@@ -33,28 +39,67 @@ def run(args: Namespace) -> int:
         CheckpointError: A path does not exist or contains no comparable runs.
         DataError: The loss table is invalid, or the losses cannot be compared.
     """
+    from llama_c4.results.run_summary import find_run_folders
+    from llama_c4.results.task_results import TASKS_FOLDER
     from llama_c4.studies.comparison import compare, comparison_to_json
     from llama_c4.studies.comparison_output import build_table, format_text
     from llama_c4.studies.method_descriptions import drop_redundant_columns
     from llama_c4.studies.study import read_final_losses
-    from llama_c4.studies.table_formats import print_table
+    from llama_c4.studies.table_formats import print_table, render_table
+    from llama_c4.studies.task_comparison import (
+        TaskComparison,
+        build_comparison_table,
+        compare_tasks,
+        holds_task_results,
+    )
 
     check_format(args)
     paths = [resolve_run_path(arg) for arg in args.rest]
     if missing := [path for path in paths if not path.exists()]:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
+    if args.tasks is not None or any(map(holds_task_results, paths)):
+        return _compare_only_tasks(args, paths)
     final_losses = load_table(args, paths) or read_final_losses(paths, pool_code=args.pool_code)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
     comparison = compare(final_losses, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:
         results = build_table(comparison)
         print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)
-    else:
-        print(
-            json.dumps(comparison_to_json(comparison), indent=2, allow_nan=False)
-            if args.json
-            else format_text(comparison)
+        return 0
+    has_tasks = any((run / TASKS_FOLDER).is_dir() for path in paths if path.is_dir() for run in find_run_folders(path))
+    try:
+        tasks = compare_tasks(paths, paired=args.paired, pool_code=args.pool_code) if has_tasks else None
+    except UserError as error:  # the losses are still comparable
+        tasks = TaskComparison([], [str(error)])
+    if args.json:
+        task_json = {} if tasks is None else {"tasks": asdict(tasks)}
+        print(json.dumps(comparison_to_json(comparison) | task_json, indent=2, allow_nan=False))
+        return 0
+    print(format_text(comparison))
+    if tasks is not None:
+        print(f"\n{render_table(build_comparison_table(tasks), 'text')}")
+    return 0
+
+
+def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
+    from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
+    from llama_c4.studies.table_formats import print_table
+    from llama_c4.studies.task_comparison import build_comparison_table, compare_tasks
+
+    unused = [name for name in ("noise", *(field.name for field in fields(TableOptions))) if getattr(args, name)]
+    if flags := [f"--{name.replace('_', '-')}" for name in (*unused, *["tie"] * (args.tie != DEFAULT_TIE_MARGIN))]:
+        raise ConfigError(f"{', '.join(flags)}: applies only to losses, not to tasks. Remove the option.")
+    names = [name for word in args.tasks or () for name in word.split(",") if name]
+    comparison = compare_tasks(paths, names, paired=args.paired, pool_code=args.pool_code)
+    if comparison is None:
+        raise CheckpointError(
+            f"{', '.join(map(str, paths))}: expected task results of at least two runs or recipes. Run `llama-c4 "
+            "evaluate --tasks` on each run."
         )
+    if args.json:
+        print(json.dumps({"tasks": asdict(comparison)}, indent=2, allow_nan=False))
+    else:
+        print_table(build_comparison_table(comparison), args.format or "text")
     return 0
 
 
@@ -65,6 +110,7 @@ COMMANDS = [
         [
             "llama-c4 compare outputs/a outputs/b",
             "llama-c4 compare outputs/sweep --tie 0.01",
+            "llama-c4 compare outputs/a outputs/b --tasks arc_easy",
             "llama-c4 compare losses.csv --json",
             "llama-c4 compare losses.csv --unpaired --format latex",
         ],

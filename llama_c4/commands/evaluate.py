@@ -21,6 +21,7 @@ from llama_c4.commands.command import (
     resolve_checkpoint,
     split_paths_and_overrides,
 )
+from llama_c4.commands.evaluate_tasks import add_task_arguments, read_task_options, run_tasks
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
@@ -51,6 +52,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--worker", type=int, metavar="K", help=help_text)
     add_trust_code(parser)
     add_launcher_options(parser)
+    add_task_arguments(parser)
 
 
 def run(args: Namespace) -> int:
@@ -61,10 +63,13 @@ def run(args: Namespace) -> int:
         DataError: The cache is missing or corrupt.
         ConfigError: An override is invalid.
     """
+    task_options = read_task_options(args)
     paths, all_overrides = split_paths_and_overrides(args)
     launch_config, overrides = read_job_settings(args, all_overrides)
     check_keys(args.command, overrides, EVALUATION_KEYS)
     paths = [resolve_checkpoint(path, args.worker) for path in paths]
+    if task_options is not None:
+        return run_tasks(paths, overrides, task_options, args, launch_config)
     if launch_config is not None:
         return _run_as_jobs(paths, overrides, args, launch_config)
     for path in paths:
@@ -208,10 +213,11 @@ def _build_record(
 COMMANDS = [
     Command(
         "evaluate",
-        "compute the validation loss of a run or checkpoint",
+        "compute the validation loss or task scores of a run or checkpoint",
         [
             "llama-c4 evaluate outputs/demo",
             "llama-c4 evaluate outputs/demo/final.pt --subset",
+            "llama-c4 evaluate outputs/demo --tasks blimp,lambada_openai,arc_easy",
             "llama-c4 evaluate outputs/demo evaluation.batch_size=8 runtime.device=cpu",
             "llama-c4 evaluate outputs/a outputs/b hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",
         ],

@@ -27,6 +27,7 @@ def run_sync(args: Namespace) -> int:
     from llama_c4.metrics.wandb.environment import read_mode
     from llama_c4.metrics.wandb.sink import rebuild_wandb
     from llama_c4.studies.recipes import build_study_records
+    from llama_c4.studies.task_tables import build_wandb_summary
 
     errors: list[str] = []
     runs = _find_runs(args.rest)
@@ -39,7 +40,8 @@ def run_sync(args: Namespace) -> int:
     study_records = build_study_records(runs)
     for run in (run.path for run in runs):
         try:
-            print(f"{run}: W&B run {rebuild_wandb(run, mode=mode, study=study_records.get(run))}", flush=True)
+            wandb_id = rebuild_wandb(run, mode=mode, study=study_records.get(run), summary=build_wandb_summary(run))
+            print(f"{run}: W&B run {wandb_id}", flush=True)
         except (UserError, TrainingError) as error:
             errors.append(str(error))
     if errors:

@@ -24,6 +24,7 @@ from llama_c4.report.run_details import (
 from llama_c4.report.samples import render_samples
 from llama_c4.report.seed_table import MAX_ROWS, render_seed_table
 from llama_c4.report.study_summary import build_studies, render_study_section
+from llama_c4.report.task_table import render_task_table
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.dynamics_records import load_dynamics
 from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
@@ -153,6 +154,7 @@ def render_page(
     parts = (
         _render_alerts(runs),
         _render_overview(runs, lines, is_ranked=is_ranked),
+        render_task_table(runs),
         figures,
         render_samples(runs),
         render_run_details(runs),

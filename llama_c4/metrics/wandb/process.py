@@ -3,9 +3,9 @@
 If wandb ran in the training process, it would patch stdout, raise from `log` once its service dies, block for minutes
 on an unresponsive network, and delay interpreter exit.
 
-Stdin receives JSON lines: the run's arguments, then records {"step": …, "values": {…}}, then {"exit_code": …}. If stdin
-closes without an exit code, the run was killed. Stdout receives one JSON line, {"done": true} or {"failed": "reason"}.
-This module does not import llama_c4, so it starts quickly.
+Stdin receives JSON lines: the run's arguments, then records {"step": …, "values": {…}} or {"summary": {…}}, then
+{"exit_code": …}. If stdin closes without an exit code, the run was killed. Stdout receives one JSON line,
+{"done": true} or {"failed": "reason"}. This module does not import llama_c4, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -38,12 +38,13 @@ PER_LAYER_METRIC = re.compile(r"consensus/.+/|dynamics/.+/.+/")
 
 
 def start_run(arguments: Mapping[str, Any]) -> Any:
-    """Start or resume a W&B run, given the arguments of `wandb.init` and an optional `sweep_id`."""
+    """Start or resume a W&B run, given the arguments of `wandb.init` and optionally `sweep_id` and `keeps_state`."""
     import wandb
 
     supported = wandb.Settings.model_fields
+    private = PRIVATE_SETTINGS | ({"x_update_finish_state": False} if arguments.get("keeps_state") else {})
     run = wandb.init(
-        **{name: value for name, value in arguments.items() if name != "sweep_id"},
+        **{name: value for name, value in arguments.items() if name not in ("sweep_id", "keeps_state")},
         resume="allow",
         allow_val_change=True,
         save_code=False,
@@ -53,7 +54,7 @@ def start_run(arguments: Mapping[str, Any]) -> Any:
             silent=True,
             init_timeout=INIT_SECONDS,
             disable_git=True,
-            **{name: value for name, value in PRIVATE_SETTINGS.items() if name in supported},
+            **{name: value for name, value in private.items() if name in supported},
         ),
     )
     run.define_metric("global_step", hidden=True)
@@ -69,6 +70,8 @@ def serve(lines: queue.Queue[str | None]) -> None:
         item = json.loads(line)
         if "exit_code" in item:
             exit_code = item["exit_code"]
+        elif "summary" in item:
+            run.summary.update(item["summary"])
         else:
             for name in item["values"].keys() - defined_metrics:
                 run.define_metric(name, step_metric="global_step", hidden=bool(PER_LAYER_METRIC.match(name)))

@@ -214,6 +214,7 @@ def rebuild_wandb(
     mode: Literal["online", "offline"],
     seconds: float = REBUILD_SECONDS,
     study: Record | None = None,
+    summary: Mapping[str, float | None] | None = None,
 ) -> str:
     """Upload a run folder's records as one complete W&B run, regardless of what was logged during training.
 
@@ -226,6 +227,7 @@ def rebuild_wandb(
         seconds: Maximum time to wait for the upload.
         study: Statistics across seeds, over the runs being rebuilt that share this run's configuration. Logged as the
             last record.
+        summary: Values to add to the W&B summary, such as task scores.
     Returns:
         The id of the W&B run.
     Raises:
@@ -239,24 +241,34 @@ def rebuild_wandb(
         settings = dataclasses.replace(cast("Any", settings), project=None)
     run = apply_settings(read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode), settings)
     run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
-    upload_records(run_dir, run, records if study is None else [*records, study], seconds=seconds)
+    upload_records(run_dir, run, records if study is None else [*records, study], seconds=seconds, summary=summary)
     return run.id
 
 
 def upload_records(
-    run_dir: Path, run: WandbRun, records: Sequence[Record], *, seconds: float = REBUILD_SECONDS
+    run_dir: Path,
+    run: WandbRun,
+    records: Sequence[Record],
+    *,
+    seconds: float = REBUILD_SECONDS,
+    summary: Mapping[str, float | None] | None = None,
 ) -> None:
     """Log a run folder's config and the given records to a W&B run, and wait until W&B has finished.
 
+    Args:
+        summary: Values to add to the summary. Without records, the W&B run keeps its state, such as `failed`.
     Raises:
         TrainingError: W&B is not installed, or failed.
     """
     # If the run folder is not writable, W&B would silently write its files to /tmp.
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
         raise TrainingError(f"{run_dir} is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
-    pipe = WandbPipe(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
+    arguments = build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir))))
+    pipe = WandbPipe(arguments | ({"keeps_state": True} if summary and not records else {}))
     for number, record in enumerate(records, start=1):
         pipe.put(build_log_item(record, number))
+    if summary:
+        pipe.put({"summary": summary})
     pipe.put({"exit_code": 0})
     pipe.finish(seconds)
     error = pipe.poll_error() or (None if pipe.result else f"it did not finish within {seconds:g} seconds")

@@ -27,6 +27,7 @@ NAMES = [
     "UserError",
     "compose",
     "load",
+    "load_harness_model",
     "prepare",
     "recipes",
     "train",

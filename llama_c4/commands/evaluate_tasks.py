@@ -1,0 +1,245 @@
+"""`llama-c4 evaluate --tasks`: score checkpoints on downstream tasks through lm-evaluation-harness."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sys
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from collections.abc import Sequence
+from contextlib import nullcontext, redirect_stdout
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR
+from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.log import get_logger
+from llama_c4.runtime.torch_import import fast_torch_import
+
+if TYPE_CHECKING:
+    from llama_c4.launch.settings.schema import LaunchConfig
+    from llama_c4.run.inference import LoadedRun
+    from llama_c4.tasks.suite import TaskSuite
+
+logger = get_logger(__name__)
+
+DEFAULT_TASKS = "blimp,lambada_openai,arc_easy"
+_TASK_KEYS = ("evaluation.batch_size", "evaluation.context_length")
+"""The `evaluation.*` settings that apply to tasks."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """The options of `--tasks`, as plain JSON values, so that jobs can receive them."""
+
+    tasks: Sequence[str]
+    include_path: Sequence[str] = ()
+    limit: float | None = None
+    num_fewshot: int | None = None
+    batch_size: int | str | None = None
+    output_path: str | None = None
+    subtasks: bool = False
+    json: bool = False
+
+
+def add_task_arguments(parser: ArgumentParser) -> None:
+    """Add one option per field of `TaskOptions`, with the harness's spelling and with hyphens."""
+    group = parser.add_argument_group("downstream tasks", "These options need `pip install 'llama-c4[tasks]'`.")
+
+    def add(name: str, help_text: str, **options: Any) -> None:
+        group.add_argument(*dict.fromkeys((f"--{name}", f"--{name.replace('_', '-')}")), help=help_text, **options)
+
+    help_text = (
+        "score lm-evaluation-harness tasks instead of the validation loss: comma-separated tasks, groups, tags, "
+        f"patterns or YAML files; default: {DEFAULT_TASKS}"
+    )
+    add("tasks", help_text, nargs="*", action="extend", metavar="TASKS")
+    add("include_path", "also look for task definitions in this folder", action="append", metavar="DIR")
+    add("limit", "score only the first N items of each task, or a fraction if N < 1", type=_parse_limit, metavar="N")
+    add("num_fewshot", "put N solved examples in each prompt; default: as the task defines", type=int, metavar="N")
+    help_text = "run N sequences per forward pass; default: auto, which batches by the number of tokens"
+    add("batch_size", help_text, type=_parse_batch_size, metavar="N")
+    add("output_path", "store the results in this folder; default: RUN/tasks, if there is a run folder", metavar="DIR")
+    add("subtasks", "also print the tasks inside groups", action="store_true", default=None)
+    add("json", "print one line of JSON per checkpoint", action="store_true", default=None)
+    add("log_samples", "accept the harness's flag; items are always stored", action="store_true", default=None)
+
+
+def _parse_limit(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = math.nan
+    if not (0 < value < 1 or (value >= 1 and value.is_integer())):
+        raise ArgumentTypeError(f"{text}: expected a number of items, such as 100, or a fraction below 1")
+    return value
+
+
+def _parse_batch_size(text: str) -> int | str:
+    if text.partition(":")[0] == "auto":
+        return "auto"
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError(f"{text}: expected an integer >= 1, or auto")
+    return int(text)
+
+
+def read_task_options(args: Namespace) -> TaskOptions | None:
+    """Validate the task options, or return None without `--tasks`. Call it before reading `args.rest`.
+
+    Raises:
+        ConfigError: An option is invalid or has no effect, or the harness is not installed.
+    """
+    from llama_c4.tasks.entry import require_harness
+
+    given = {field.name: value for field in fields(TaskOptions) if (value := getattr(args, field.name)) is not None}
+    if args.tasks is None:
+        if flags := [f"--{name}" for name in (*given, *["log_samples"] * bool(args.log_samples))]:
+            hint = f"Use evaluation.batch_size={args.batch_size}" if flags == ["--batch_size"] else "Add --tasks"
+            raise ConfigError(f"{', '.join(flags)}: applies only to downstream tasks. {hint}, or remove the option.")
+        return None
+    require_harness("--tasks")
+    # `--tasks` takes several words, as in the harness, so it also receives the overrides that follow it.
+    overrides = [word for word in args.tasks if "=" in word and not Path(word).exists()]
+    args.rest = [*args.rest, *overrides]
+    words = [word for word in args.tasks if word not in overrides] or [DEFAULT_TASKS]
+    names = [os.path.expanduser(name.strip()) for word in words for name in word.split(",") if name.strip()]  # noqa: PTH111
+    folders = [str(Path(folder).expanduser()) for folder in args.include_path or ()]
+    errors = [f"--include_path {path}: no such folder. Check the path." for path in folders if not Path(path).is_dir()]
+    if not names:
+        errors.append(f"--tasks: expected names, such as {DEFAULT_TASKS}.")
+    if args.num_fewshot is not None and args.num_fewshot < 0:
+        errors.append(f"--num_fewshot {args.num_fewshot}: expected an integer >= 0.")
+    if args.subset:
+        errors.append("--subset: applies only to the validation loss. Use --limit to score fewer items.")
+    for override in args.rest:
+        key = override.lstrip("+").partition("=")[0]
+        if "=" in override and key.startswith("evaluation.") and key not in _TASK_KEYS:
+            errors.append(f"{override}: has no effect on tasks, which use only {' and '.join(_TASK_KEYS)}. Remove it.")
+        elif key == "evaluation.batch_size" and args.batch_size is not None:
+            errors.append(f"{override}: conflicts with --batch_size. Remove one of them.")
+    if args.output_path is not None:
+        given["output_path"] = str(folder := Path(args.output_path).expanduser())
+        if not _can_write(folder):
+            errors.append(f"--output_path {folder}: expected a writable folder. Choose another.")
+    if errors:
+        raise ConfigError(*errors)
+    return TaskOptions(**given | {"tasks": names, "include_path": folders})
+
+
+def run_tasks(
+    paths: Sequence[Path], overrides: list[str], options: TaskOptions, args: Namespace, launch: LaunchConfig | None
+) -> int:
+    """Evaluate each checkpoint in this process, or in the jobs of a launcher."""
+    with fast_torch_import():
+        from llama_c4.launch.clusters import load_cluster
+        from llama_c4.launch.work import WorkUnit, run_work
+        from llama_c4.run.inference import INSPECTION_OVERRIDES, open_run
+
+    with _keep_stdout_clean(options):
+        suite = _load_suite(options)  # also downloads the datasets for jobs, whose nodes may have no network
+    is_remote = launch is not None and not load_cluster(args.on).is_local
+    local_overrides = [*overrides, *INSPECTION_OVERRIDES] if is_remote else None
+    units = []
+    for path in paths:
+        with _keep_stdout_clean(options):
+            run = open_run(path, overrides, local_overrides=local_overrides, trust_code=args.trust_code)
+            run.take(args.worker)
+        if launch is None:
+            print(_evaluate(run, suite, overrides, options, args.worker), flush=True)
+            continue
+        _ = run.tokenizer  # fail before submitting
+        arguments = {"path": str(run.path), "overrides": overrides, "options": asdict(options), "worker": args.worker}
+        arguments |= {"trust_code": args.trust_code, "tasks_digest": suite.digest}
+        units.append(
+            WorkUnit(label=str(run.path), call=f"{__name__}:evaluate_tasks", arguments=arguments, reads=run.path)
+        )
+    if launch is None:
+        return 0
+    return run_work(
+        {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
+    )
+
+
+def evaluate_tasks(
+    path: str, overrides: list[str], options: dict[str, Any], *, worker: int | None, trust_code: bool, tasks_digest: str
+) -> str:
+    """Evaluate one checkpoint in a job, and return the text to print.
+
+    Args:
+        tasks_digest: Unused. Jobs are identified by their arguments, so this makes an edited task run again.
+    """
+    from llama_c4.run.inference import open_run
+
+    task_options = TaskOptions(**options)
+    run = open_run(Path(path), overrides, trust_code=trust_code)
+    run.take(worker)
+    return _evaluate(run, _load_suite(task_options), overrides, task_options, worker)
+
+
+def _load_suite(options: TaskOptions) -> TaskSuite:
+    from llama_c4.tasks.suite import TaskSuite
+
+    return TaskSuite(options.tasks, options.include_path, limit=options.limit, num_fewshot=options.num_fewshot)
+
+
+def _keep_stdout_clean(options: TaskOptions) -> Any:
+    return redirect_stdout(sys.stderr) if options.json else nullcontext()
+
+
+def _evaluate(
+    run: LoadedRun, suite: TaskSuite, overrides: Sequence[str], options: TaskOptions, worker: int | None
+) -> str:
+    """Score the loaded weights, store the results, and return the text to print."""
+    from llama_c4.checkpoint.paths import find_run_folder
+    from llama_c4.results.task_results import TASKS_FOLDER, write_result
+    from llama_c4.studies.table_formats import render_table
+    from llama_c4.studies.task_tables import build_score_table
+    from llama_c4.tasks.harness_model import HarnessModel
+
+    keys, evaluation = {override.lstrip("+").partition("=")[0] for override in overrides}, run.config.evaluation
+    batch_size = evaluation.batch_size if "evaluation.batch_size" in keys else options.batch_size
+    run_dir = None if run.state is None or options.output_path else find_run_folder(run.path)
+    folder = Path(options.output_path) if options.output_path else run_dir and run_dir / TASKS_FOLDER
+    if folder is not None and not _can_write(folder):
+        logger.warning(f"{folder} is not writable, so the results are only printed. Add --output_path to store them.")
+        folder = run_dir = None
+    results = []
+    with _keep_stdout_clean(options):
+        model = HarnessModel(
+            run,
+            batch_size=batch_size if isinstance(batch_size, int) else None,
+            context_length=evaluation.context_length if "evaluation.context_length" in keys else None,
+        )
+        for result, items in suite.evaluate(model, worker):
+            results.append(result)
+            if folder is not None:
+                write_result(folder, result, items)
+        if run_dir is not None:
+            _update_wandb(run_dir)
+    if options.json:
+        return json.dumps([asdict(result) for result in results], allow_nan=False)
+    position = "weights only" if run.state is None else str(run.state.position)
+    title = f"{run.path} ({position}{'' if worker is None else f', worker {worker}'})"
+    table = render_table(build_score_table(results, subtasks=options.subtasks), "text")
+    storage = "Add --output_path DIR to store the items for `llama-c4 compare`."
+    return f"{title}\n{table}\n{storage if folder is None else f'Stored in {folder}'}"
+
+
+def _can_write(folder: Path) -> bool:
+    existing = next(path for path in (folder, *folder.absolute().parents) if os.path.lexists(path))
+    return existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)
+
+
+def _update_wandb(run_dir: Path) -> None:
+    """Add the run's task results to its W&B run, if it has one. A failure is only a warning."""
+    from llama_c4.metrics.wandb.summary import update_summary
+    from llama_c4.studies.task_tables import build_wandb_summary
+
+    try:
+        update_summary(run_dir, build_wandb_summary(run_dir))
+    except (UserError, TrainingError) as error:
+        logger.warning(
+            f"{str(error).rstrip('.')}. The task results are stored, and `llama-c4 wandb-sync` uploads them."
+        )

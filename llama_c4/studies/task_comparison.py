@@ -1,0 +1,281 @@
+"""Compare recipes on downstream tasks, item by item.
+
+A recipe is a configuration apart from its seeds. Its score on an item is the mean over its runs. The paired interval
+over items treats those runs as fixed, so a second interval across seeds is added wherever both recipes have several.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+
+from llama_c4.checkpoint.paths import find_run_folder
+from llama_c4.config.errors import CheckpointError, DataError
+from llama_c4.config.formatting import format_count
+from llama_c4.results.final_losses import group_by_recipe, list_pooling_warnings
+from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
+from llama_c4.results.sources import get_seeds
+from llama_c4.results.task_results import TASKS_FOLDER, Score, TaskResult, read_ratios, read_results
+from llama_c4.stats.item_sampling import Ratio, estimate_difference
+from llama_c4.stats.t_tests import compare_means
+from llama_c4.studies.table_formats import Cell, Number, Table
+from llama_c4.studies.task_tables import format_interval
+
+Results = Mapping[Path, TaskResult]
+Seeds = tuple[Hashable, Hashable]
+"""A run's seeds for pairing, which for a branch are those of its trunk, and its own seeds."""
+Recipe = Mapping[Seeds, Results]
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskDifference:
+    """Recipe B minus recipe A in one metric. The field names are JSON keys.
+
+    Attributes:
+        item_interval: The paired 95% confidence interval over items; None if there are too few.
+        seed_interval: The 95% confidence interval across seeds; None unless both recipes have several.
+        result: `b is better` or `b is worse` if every available interval excludes 0, otherwise `inconclusive`.
+    """
+
+    task: str
+    metric: str
+    a: str
+    b: str
+    value_a: float
+    value_b: float
+    difference: float
+    item_interval: tuple[float, float] | None
+    seed_interval: tuple[float, float] | None
+    items: int
+    seeds: tuple[int, int]
+    result: str
+
+
+@dataclass(frozen=True)
+class TaskComparison:
+    """The differences of every recipe from the first, and warnings about them."""
+
+    differences: list[TaskDifference]
+    warnings: list[str]
+
+
+def holds_task_results(path: Path) -> bool:
+    """Check whether a path is a result file, or a folder of them such as an `--output_path`."""
+    return (path.is_dir() or (path.is_file() and path.suffix == ".json")) and bool(read_results(path, []))
+
+
+def compare_tasks(
+    paths: Sequence[Path], names: Sequence[str] = (), *, paired: bool | None = None, pool_code: bool = False
+) -> TaskComparison | None:
+    """Compare each recipe with the first.
+
+    Args:
+        paths: Runs, folders of runs, checkpoints, result folders or result files.
+        names: Tasks or groups, including the tasks inside a group. Empty selects all that every recipe has.
+        paired: Whether the interval across seeds pairs runs by seed; None chooses as for losses.
+    Returns:
+        None if fewer than two recipes have task results.
+    Raises:
+        DataError: The recipes have no task in common, or were evaluated on different items or settings.
+        CheckpointError: Stored items are corrupt.
+    """
+    warnings: list[str] = []
+    recipes = _collect_recipes(paths, warnings, pool_code=pool_code)
+    if len(recipes) < 2:
+        return None
+    (label_a, recipe_a), *others = recipes.items()
+    differences = []
+    for label_b, recipe_b in others:
+        models = [*recipe_a.values(), *recipe_b.values()]
+        for files in _match_results(models, names, f"{label_a} and {label_b}", warnings):
+            results = [model[file] for model, file in zip(models, files, strict=True)]
+            ratios = [read_ratios(file, result) for file, result in zip(files, results, strict=True)]
+            by_seed = [
+                dict(zip(recipe_a, ratios, strict=False)),
+                dict(zip(recipe_b, ratios[len(recipe_a) :], strict=True)),
+            ]
+            first = results[0]
+            if len({r.context_length for r in results}) > 1 and any(s.truncated for r in results for s in r.scores):
+                warnings.append(f"{first.name}: the context lengths differ, and some items are truncated")
+            for score in first.scores:
+                if not (score.task in names or (not score.is_subtask and (not names or first.name in names))):
+                    continue
+                if score.kind == "other":
+                    warnings.append(f"{score.task}: {score.metric} is not a mean over items, so it is not compared")
+                else:
+                    differences.append(_compare_score(first, score, (label_a, label_b), by_seed, paired))
+    return TaskComparison(differences, list(dict.fromkeys(warnings)))
+
+
+def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: bool) -> dict[str, Recipe]:
+    """Group runs by recipe, in the order of the paths. Any other path is a recipe of its own."""
+    runs_by_path: dict[Path, list[RunSummary]] = {}
+    recipes: list[tuple[Path, str, Recipe]] = []
+    for path in paths:
+        run_dir = find_run_folder(path)
+        if holds_task_results(path):
+            results = read_results(path, warnings)
+            if len({result.weights_digest for result in results.values()}) > 1:
+                raise DataError(f"{path} holds the results of several models. Pass result files, or one folder each.")
+        elif run_dir is not None and run_dir != path:
+            results = _read_checkpoint_results(run_dir, path.name, warnings)
+        elif path.is_dir():
+            runs_by_path[path] = [read_run(path)] if (path / "config.yaml").is_file() else scan(path)
+            continue
+        else:
+            results = {}
+        if not results:
+            raise CheckpointError(f"{path} has no task results. Run `llama-c4 evaluate --tasks` on it first.")
+        recipes.append((path, str(path), {(None, None): results}))
+    origins = {run.path: path for path, runs in reversed(runs_by_path.items()) for run in runs}
+    runs = merge_runs((run for runs in runs_by_path.values() for run in runs), pool_code=pool_code)
+    warnings += list_pooling_warnings(runs)
+    groups = [(recipe.label or recipe.runs[0].name, recipe.runs) for recipe in group_by_recipe(runs)]
+    if len(groups) == 1 and not recipes:  # the user compares seeds, or repetitions, of one recipe
+        groups = [(str(path), tuple(runs)) for path, runs in runs_by_path.items()]
+    for label, members in groups:
+        by_seed: dict[Seeds, Results] = {}
+        for run in members:
+            results = _read_checkpoint_results(run.path, None, warnings)
+            update = next((result.update for result in results.values()), None)
+            if not results:
+                warnings.append(f"{run.name} {'diverged and ' * run.is_diverged}has no task results; it is left out")
+            elif by_seed.setdefault((run.draw, get_seeds(run.settings)), results) is not results:
+                warnings.append(f"{run.name} repeats a seed of {label}; it is left out")
+            elif update != run.update:
+                warnings.append(f"{run.name} was last evaluated at update {update}, but is at update {run.update}")
+        if by_seed:
+            recipes.append((origins[members[0].path], label, by_seed))
+    return {label: recipe for _, label, recipe in sorted(recipes, key=lambda entry: paths.index(entry[0]))}
+
+
+def _read_checkpoint_results(run_dir: Path, checkpoint: str | None, warnings: list[str]) -> Results:
+    """Read a run's results for a checkpoint, or for the latest evaluated update. Single workers are ignored."""
+    results = {file: r for file, r in read_results(run_dir / TASKS_FOLDER, warnings).items() if r.worker is None}
+    update = max((r.update or 0 for r in results.values() if checkpoint in (None, r.checkpoint)), default=-1)
+    return {file: result for file, result in results.items() if result.update == update}
+
+
+def _match_results(
+    models: Sequence[Results], names: Sequence[str], subject: str, warnings: list[str]
+) -> list[list[Path]]:
+    """For each task and few-shot setting, find the largest evaluation that all models share: one file per model."""
+    available = [{r.name for r in model.values()} for model in models]
+    common = set.intersection(*available)
+    contents = {r.name: {r.name, *(score.task for score in r.scores)} for r in models[0].values() if r.name in common}
+    missing = [name for name in names if not any(name in tasks for tasks in contents.values())]
+    if missing or not common:
+        raise DataError(
+            f"{subject}: not every run has results for {', '.join(missing) or 'the same task'} (in common: "
+            f"{', '.join(sorted(common)) or 'none'}). Run `llama-c4 evaluate --tasks` on each run."
+        )
+    if not names and (skipped := set.union(*available) - common):
+        warnings.append(f"{subject}: not every run has results for {', '.join(sorted(skipped))}")
+    matches = []
+    for name in sorted(name for name in common if not names or contents[name] & set(names)):
+        files = [{(r.config_digest, r.items_digest): f for f, r in model.items() if r.name == name} for model in models]
+        shared = {key: models[0][file] for key, file in files[0].items() if all(key in other for other in files)}
+        if not shared:
+            latest = [model[list(by_key.values())[-1]] for model, by_key in zip(models, files, strict=True)]
+            raise DataError(
+                f"{name}: {subject} cannot be paired, because {_describe_mismatch(latest)}. Evaluate them with the "
+                "same task definition, --num_fewshot and --limit."
+            )
+        largest = {shared[key].num_fewshot: key for key in sorted(shared, key=lambda key: shared[key].num_items)}
+        matches += [[by_key[key] for by_key in files] for _, key in sorted(largest.items())]
+    return matches
+
+
+def _describe_mismatch(results: Sequence[TaskResult]) -> str:
+    for field, noun in (("num_fewshot", "few-shot examples"), ("num_items", "items")):
+        if len(values := dict.fromkeys(getattr(result, field) for result in results)) > 1:
+            return f"they have {' and '.join(map(str, values))} {noun}"
+    has_same_items = len({result.items_digest for result in results}) == 1
+    return "their metrics or task versions differ" if has_same_items else "their documents or prompts differ"
+
+
+def _compare_score(
+    result: TaskResult,
+    score: Score,
+    labels: tuple[str, str],
+    recipes: Sequence[Mapping[Seeds, Mapping[tuple[str, str], Ratio]]],
+    paired: bool | None,
+) -> TaskDifference:
+    """Compare one metric, given each recipe's seed → (task, metric) → ratio."""
+    weights, values, averages = list(score.weights.values()), [], []
+    for recipe in recipes:
+        dependent: dict[Hashable, list[list[Ratio]]] = {}  # the branches of one trunk count as one seed
+        for (seed, _), ratios in recipe.items():
+            dependent.setdefault(seed, []).append([ratios[task, score.metric] for task in score.weights])
+        runs = {seed: _average_runs(group) for seed, group in dependent.items()}
+        values.append({seed: float(np.dot(weights, [task.value for task in tasks])) for seed, tasks in runs.items()})
+        averages.append(_average_runs(list(runs.values())))
+    estimate = estimate_difference(averages[0], averages[1], weights, is_proportion=score.kind == "proportion")
+    seeds = len(values[0]), len(values[1])
+    across_seeds = compare_means(values[0], values[1], are_pairs=paired) if min(seeds) > 1 else None
+    seed_interval = None if across_seeds is None else across_seeds.interval()
+    intervals = [estimate.interval or (-1, 1), *filter(None, [seed_interval])]
+    verdict = "inconclusive"
+    if all(low > 0 for low, _ in intervals) or all(high < 0 for _, high in intervals):
+        is_higher, is_good = estimate.value > 0, score.higher_is_better
+        verdict = "b is " + (
+            ("lower", "higher")[is_higher] if is_good is None else ("worse", "better")[is_higher == is_good]
+        )
+    return TaskDifference(
+        task=result.format_task(score),
+        metric=f"log {score.metric}" if score.kind == "exp" else score.metric,
+        a=labels[0],
+        b=labels[1],
+        value_a=fmean(values[0].values()),
+        value_b=fmean(values[1].values()),
+        difference=estimate.value,
+        item_interval=estimate.interval,
+        seed_interval=seed_interval,
+        items=score.items,
+        seeds=seeds,
+        result=verdict,
+    )
+
+
+def _average_runs(runs: Sequence[Sequence[Ratio]]) -> list[Ratio]:
+    """Average each task's ratio over runs, item by item."""
+    return [
+        Ratio(fmean(run.value for run in task), np.mean([run.residuals for run in task], axis=0))
+        for task in zip(*runs, strict=True)
+    ]
+
+
+def build_comparison_table(comparison: TaskComparison) -> Table:
+    """Tabulate the differences, with notes on what the intervals cover."""
+    differences, warnings = comparison.differences, [f"warning: {warning}" for warning in comparison.warnings]
+    if not differences:
+        return Table(["no task can be compared"], [], warnings)
+    others = {entry.b: entry.seeds[1] for entry in differences}
+    has_seeds = any(entry.seed_interval for entry in differences)
+    header = ["recipe b", "task", "metric", "a", "b", "b - a", "95% CI (items)", "95% CI (seeds)", "items", "result"]
+    rows: list[list[Cell]] = [
+        [
+            *(entry.b, entry.task, entry.metric, Number(entry.value_a, ".4f"), Number(entry.value_b, ".4f")),
+            Number(entry.difference, "+.4f"),
+            *(format_interval(interval, "+.4f") for interval in (entry.item_interval, entry.seed_interval)),
+            *(Number(entry.items, ","), entry.result),
+        ]
+        for entry in differences
+    ]
+    hidden = {"recipe b": len(others) == 1, "95% CI (seeds)": not has_seeds}
+    columns = [index for index, name in enumerate(header) if not hidden.get(name)]
+    notes = [f"a: {entry.a} ({format_count(entry.seeds[0], 'seed')})" for entry in differences[:1]]
+    notes += [f"b: {label} ({format_count(count, 'seed')})" for label, count in others.items()]
+    notes.append("The paired CI over items covers item sampling, not seed variance: it compares these trained models.")
+    notes.append(
+        "Where there is a CI across seeds, a result needs both intervals to exclude 0."
+        if has_seeds
+        else "To compare recipes, evaluate several seeds of each."
+    )
+    if len(differences) > 1:
+        notes.append("The intervals are not adjusted for multiple comparisons.")
+    return Table([header[i] for i in columns], [[row[i] for i in columns] for row in rows], notes + warnings)

@@ -1,0 +1,158 @@
+"""Score and continue token sequences in batches. Does not import the harness.
+
+Notation: B batch size, T sequence length, V vocabulary size.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from llama_c4.config.errors import DivergedError
+from llama_c4.model.generation import CachedDecoder, sample_token
+from llama_c4.model.language_model import LanguageModel, LinearHeadModel
+from llama_c4.model.llama import Llama
+from llama_c4.model.sampling import Sampling
+from llama_c4.runtime.device_and_precision import Runtime
+
+_MAX_LOGITS = 2**24
+"""Number of logits that are normalized at a time, which bounds the memory of the softmax."""
+
+
+class Window(NamedTuple):
+    """A sequence whose last `len(targets)` positions predict `targets`."""
+
+    inputs: tuple[int, ...]
+    targets: Sequence[int]
+
+
+def split_windows(context: Sequence[int], continuation: Sequence[int], length: int) -> list[Window]:
+    """Cover a continuation with windows of at most `length` inputs, each with as much context as fits."""
+    tokens, windows = (*context, *continuation), []
+    for start in range(len(context), len(tokens), length):
+        end = min(start + length, len(tokens))
+        windows.append(Window(tokens[max(0, end - 1 - length) : end - 1], tokens[start:end]))
+    return windows
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scorer:
+    """Batched inference with a model. The caller disables gradients and selects eval mode.
+
+    Attributes:
+        batch_size: Sequences per forward pass; None fills `batch_tokens` instead.
+        batch_tokens: Input tokens per forward pass, including padding.
+    """
+
+    model: LanguageModel
+    runtime: Runtime
+    batch_size: int | None
+    batch_tokens: int
+
+    def score(self, windows: Sequence[Window], progress: Callable[[int, int], None]) -> list[tuple[float, bool]]:
+        """Compute each window's log-likelihood in nats, and whether every target is the single most likely token.
+
+        Windows with the same inputs, such as one-token answers to one question, share a forward pass.
+
+        Args:
+            progress: Called after each batch with the numbers of finished and of all input tokens.
+        Raises:
+            DivergedError: A log-likelihood is not finite.
+        """
+        indices_by_inputs = defaultdict(list)
+        for index, window in enumerate(windows):
+            indices_by_inputs[window.inputs].append(index)
+        # Sorting minimizes padding, and with the longest first, a batch that is too large fails at once.
+        sequences = sorted(indices_by_inputs, key=len, reverse=True)
+        results, start, done, total = [(0.0, False)] * len(windows), 0, 0, sum(map(len, sequences))
+        while start < len(sequences):
+            length = len(sequences[start])
+            batch = sequences[start : start + self._count_sequences(length)]
+            members = [(row, index) for row, inputs in enumerate(batch) for index in indices_by_inputs[inputs]]
+            positions = [
+                row * length + len(batch[row]) + offset
+                for row, index in members
+                for offset in range(-len(windows[index].targets), 0)
+            ]
+            # Padding follows the scored positions, so a causal model never attends to it.
+            tokens = self._to_tensor([inputs + inputs[-1:] * (length - len(inputs)) for inputs in batch])
+            targets = self._to_tensor([target for _, index in members for target in windows[index].targets])
+            log_probs, is_greedy = self._score_positions(tokens, self._to_tensor(positions), targets)
+            end = 0
+            for _, index in members:
+                first, end = end, end + len(windows[index].targets)
+                results[index] = math.fsum(log_probs[first:end]), all(is_greedy[first:end])
+            start, done = start + len(batch), done + sum(map(len, batch))
+            progress(done, total)
+        return results
+
+    def generate(
+        self,
+        prompts: Sequence[Sequence[int]],
+        sampling: Sampling,
+        rng: torch.Generator,
+        is_finished: Callable[[list[int]], bool],
+    ) -> Iterator[list[int]]:
+        """Yield the new tokens of each prompt, in order. The prompts must be equally long, so they need no padding.
+
+        Raises:
+            DivergedError: The logits are not finite.
+        """
+        model, size = self.model, self._count_sequences(len(prompts[0]) + sampling.tokens)
+        for start in range(0, len(prompts), size):
+            tokens = pending = self._to_tensor(prompts[start : start + size])
+            decoder = CachedDecoder(model) if isinstance(model, Llama) and model.can_use_fast_path() else None
+            outputs: list[list[int]] = [[] for _ in tokens]
+            active = list(range(len(tokens)))
+            while active and len(outputs[active[0]]) < sampling.tokens:
+                with self.runtime.autocast():
+                    if decoder is None:
+                        states, project = self._forward(tokens)
+                        logits = project(states[:, -1])
+                    else:
+                        logits = decoder.feed(pending)
+                logits = logits[:, : model.config.vocab_size].cpu()  # a custom model may pad its vocabulary
+                for row in active:
+                    outputs[row].append(sample_token(logits[row], sampling, rng))
+                active = [row for row in active if not is_finished(outputs[row])]
+                pending = self._to_tensor([output[-1:] for output in outputs])
+                tokens = torch.cat((tokens, pending), dim=1)
+            yield from outputs
+
+    def _count_sequences(self, length: int) -> int:
+        return self.batch_size or max(1, self.batch_tokens // length)
+
+    def _to_tensor(self, ids: Sequence[object]) -> Tensor:
+        return torch.tensor(ids, dtype=torch.int64, device=self.runtime.device)
+
+    def _forward(self, tokens: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
+        """Return states [B, T, …] and the map from states to logits, so that prompts can skip the output head."""
+        model = self.model
+        if isinstance(model, LinearHeadModel) and model.can_fuse_head():
+            hidden = model.select_hidden(fast=model.can_use_fast_path())
+            return model.hidden_by_subsequence(tokens, hidden), model.logits
+        return model(tokens), lambda logits: logits
+
+    def _score_positions(self, tokens: Tensor, positions: Tensor, targets: Tensor) -> tuple[list[float], list[bool]]:
+        """Score targets [n] at positions [n] of the flattened tokens [B, T]."""
+        chunk_size, log_probs, is_greedy = max(1, _MAX_LOGITS // self.model.config.vocab_size), [], []
+        with self.runtime.autocast():
+            states, project = self._forward(tokens)
+            states = states.flatten(0, 1)
+            for rows, labels in zip(positions.split(chunk_size), targets.split(chunk_size), strict=True):
+                logits = project(states[rows]).to(self.runtime.param_dtype)  # [n, V]
+                is_greedy.append((logits >= logits.gather(1, labels[:, None])).sum(1) == 1)
+                log_probs.append(logits.log_softmax(1).gather(1, labels[:, None])[:, 0])
+        values = torch.cat(log_probs)
+        if not values.isfinite().all():
+            raise DivergedError(
+                "cannot score the tasks: the model's log-likelihoods are not finite. Evaluate a checkpoint from before "
+                "it diverged."
+            )
+        return values.tolist(), torch.cat(is_greedy).tolist()
