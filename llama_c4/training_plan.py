@@ -190,7 +190,7 @@ def build_plan(
     ends after floor(k·epoch/batch + 1/2) updates.
 
     Args:
-        num_parameters: Number of unique parameters of one model, regardless of the number of workers.
+        num_parameters: The `num_budget_parameters` of one model, regardless of the number of workers.
         context_length: Tokens per sequence, T.
         num_workers: Number of simulated decentralized workers. Every epoch's sequence count must be a multiple of it.
 

@@ -18,7 +18,7 @@ from llama_c4.data.fixed_set_files import FixedSetSpec, check_segments, make_fix
 from llama_c4.data.loading.shuffle_order import count_required_tokens
 from llama_c4.data.preparation.prepare import prepare as prepare_cache
 from llama_c4.log import get_logger
-from llama_c4.model.accounting import num_parameters
+from llama_c4.model.accounting import num_budget_parameters
 from llama_c4.run.data_checks import format_prepare_command
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.training_plan import build_plan
@@ -63,7 +63,9 @@ def run_preparation(
     context_length = config.model.context_length
     # Compute only the token budget, which `total_blocks` counts in sequences. Errors that matter only for training
     # should not prevent preparing the data.
-    plan = build_plan(config.training, num_parameters=num_parameters(config.model), context_length=context_length)
+    plan = build_plan(
+        config.training, num_parameters=num_budget_parameters(config.model), context_length=context_length
+    )
     cache = prepare_cache(
         config.data,
         vocab_size=config.model.vocab_size,

@@ -24,6 +24,7 @@ from llama_c4.config.schema import (
     CustomModelConfig,
     CustomOptimConfig,
     FullBatchConfig,
+    LlamaConfig,
     ModelConfig,
     PackedConfig,
     RunConfig,
@@ -91,7 +92,8 @@ def build_run_label(config: RunConfig) -> str:
     The name ends in the first eight hex digits of the recipe identity, so different recipes get different names and
     repeating a command finds the same run. Simulated decentralized runs also include their topology (`packed4` means
     four workers), and the first and last entry of per-worker lists:
-    `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. The name contains only letters, digits and `-._`.
+    `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. A Llama's options follow its size:
+    `20m-kv1-untied-qknorm-adamw-…`. The name contains only letters, digits and `-._`.
     """
     optim = config.optim
     window = f"-w{optim.window}" if isinstance(optim, AccumAdamWConfig) else ""
@@ -136,4 +138,13 @@ def _format_model_size(model: ModelConfig) -> str:
     if isinstance(model, CustomModelConfig):
         return model.class_path.split(".")[-1].lower()
     shape = tuple(getattr(model, field) for field in SHAPE_FIELDS)
-    return get_model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")
+    size = get_model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")
+    if not isinstance(model, LlamaConfig):
+        return size
+    options = {
+        f"kv{model.num_kv_heads}": model.num_kv_heads,
+        f"hd{model.head_dim}": model.head_dim,
+        "untied": not model.tie_embeddings,
+        "qknorm": model.qk_norm,
+    }
+    return "-".join([size, *(tag for tag, is_set in options.items() if is_set)])

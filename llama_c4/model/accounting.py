@@ -6,6 +6,7 @@ value heads, K head size, V vocabulary size, P parameters.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Collection
 from typing import Literal, cast
@@ -30,8 +31,8 @@ MAX_PLAIN_LOGIT_BYTES = 2**30
 """On CUDA, `runtime.loss=auto` selects the plain (unchunked) loss if the full float32 logits fit in this many bytes."""
 ExecutionMode = Literal["cpu", "cuda", "compiled"]
 """CPU, eager mode on GPU, or torch.compile on GPU."""
-SAVED_VECTORS: dict[ExecutionMode, int] = {"cpu": 10, "cuda": 8, "compiled": 6}
-"""Vectors of size C that a layer saves for backward, per token."""
+SAVED_VECTORS: dict[ExecutionMode, tuple[int, int]] = {"cpu": (4, 3), "cuda": (2, 3), "compiled": (2, 2)}
+"""Vectors that a layer saves for backward, per token: of size C, and of size (H + G)·K, which is 2C by default."""
 SAVED_BYTES = {"float64": 8.0, "float32": 4.0, "bfloat16": 2.0}
 """Bytes per saved activation value."""
 CPU_BFLOAT16_BYTES = 2.6
@@ -109,22 +110,25 @@ def num_parameters(config: ModelConfig) -> int:
     if isinstance(config, SpeedrunConfig):
         return speedrun_layout.num_parameters(config)
     per_layer = sum(map(math.prod, _get_block_shapes(config).values()))
-    tables = config.vocab_size * config.hidden_size + num_untied_head_parameters(config)
+    tables = config.vocab_size * config.hidden_size + _count_untied_head(config)
     return tables + config.num_layers * per_layer + config.hidden_size
 
 
-def num_untied_head_parameters(config: ModelConfig) -> int:
+def _count_untied_head(config: ModelConfig) -> int:
     """Count the parameters that `model.tie_embeddings=false` adds to a Llama: V·C, and 0 for any other model."""
-    is_untied = isinstance(config, LlamaConfig) and not config.tie_embeddings
-    return config.vocab_size * cast("LlamaConfig", config).hidden_size if is_untied else 0
+    if isinstance(config, LlamaConfig) and not config.tie_embeddings:
+        return config.vocab_size * config.hidden_size
+    return 0
 
 
 def num_budget_parameters(config: ModelConfig) -> int:
     """Count the parameters that `training.tokens_per_parameter` multiplies.
 
-    A Llama's vocabulary matrix counts once, so that tied and untied models train on the same tokens.
+    A Llama's untied head and QK-norm scales are not counted, so that neither option changes the training data.
     """
-    return num_parameters(config) - num_untied_head_parameters(config)
+    if isinstance(config, LlamaConfig):
+        config = dataclasses.replace(cast("Any", config), tie_embeddings=True, qk_norm=False)
+    return num_parameters(config)
 
 
 def num_non_embedding_parameters(config: ModelConfig) -> int:
@@ -136,7 +140,7 @@ def num_non_embedding_parameters(config: ModelConfig) -> int:
         return num_parameters(config) - (config.num_embedding_parameters or 0)
     if isinstance(config, SpeedrunConfig):
         return num_parameters(config) - speedrun_layout.num_embedding_parameters(config)
-    return num_budget_parameters(config) - config.vocab_size * config.hidden_size
+    return num_parameters(config) - config.vocab_size * config.hidden_size - _count_untied_head(config)
 
 
 def flops_per_target(config: ModelConfig) -> int:
@@ -154,7 +158,7 @@ def flops_per_target(config: ModelConfig) -> int:
     if isinstance(config, SpeedrunConfig):
         return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
     attention = 12 * config.num_layers * config.context_length * config.num_heads * get_head_size(config)
-    return 6 * num_budget_parameters(config) + attention
+    return 6 * (num_parameters(config) - _count_untied_head(config)) + attention
 
 
 def choose_loss(
@@ -194,8 +198,8 @@ def estimate_memory_bytes(
 
     * weights, accumulated gradients, two optimizer moments and this micro-batch's embedding gradient;
     * under bfloat16 autocast, a bfloat16 copy of the weights;
-    * saved activations: 10C + 3F values per token and layer with fused attention on CPU, fewer on GPU, plus T for a
-      document mask. With activation checkpointing, one layer's activations plus C values for each other layer;
+    * saved activations: 4C + 3(H + G)·K + 3F values per token and layer with fused attention on CPU, fewer on GPU, plus
+      T for a document mask. With activation checkpointing, one layer's activations plus C for each other layer;
     * the materialized logits.
 
     The memory of the interpreter and libraries is not included. For the speedrun model on CPUs with native bfloat16,
@@ -214,10 +218,10 @@ def estimate_memory_bytes(
     element_bytes = 8 if precision == "float64" else 4
     concurrent_workers = num_workers if batch_workers else 1
     num_tokens, param_count = concurrent_workers * micro_batch_size * config.context_length, num_parameters(config)
-    embedding_param_count = param_count - num_non_embedding_parameters(config)
+    embedding_param_count = param_count - num_non_embedding_parameters(config) - _count_untied_head(config)
     persistent_bytes = element_bytes * (4 * num_workers * param_count + concurrent_workers * embedding_param_count)
     if precision == "bfloat16":
-        persistent_bytes += 2 * concurrent_workers * param_count
+        persistent_bytes += 2 * concurrent_workers * (param_count - _count_untied_head(config))
     if num_workers > 1:
         persistent_bytes += element_bytes * param_count
     logit_rows = num_tokens if loss == "plain" else min(num_tokens, CHUNK_ROWS[device_type])
@@ -286,8 +290,11 @@ def _activation_bytes_per_token(
             config, is_bfloat16=precision == "bfloat16", recompute=recompute
         )
         return num_values * (8 if precision == "float64" else 4)
-    hidden_size = config.hidden_size
-    num_layers, values_per_layer = config.num_layers, SAVED_VECTORS[mode] * hidden_size + 3 * config.intermediate_size
+    hidden_size, num_layers, (num_residual, num_attention) = config.hidden_size, config.num_layers, SAVED_VECTORS[mode]
+    if config.qk_norm:  # The norms save their inputs, which in eager mode are views, or float32 copies under autocast.
+        num_attention += 1 if mode == "compiled" else 2 if precision == "bfloat16" else 0
+    attention_size = (config.num_heads + get_num_kv_heads(config)) * get_head_size(config)
+    values_per_layer = num_residual * hidden_size + num_attention * attention_size + 3 * config.intermediate_size
     saved_values = 3 * hidden_size + (
         values_per_layer + num_layers * hidden_size if recompute else num_layers * values_per_layer
     )

@@ -33,6 +33,7 @@ ADAM_TABLE_ENTRIES = {
     "mudd_gate_b2": "mudd_gate_bias",
     "_mudd_gate_scale": "mudd_gate_bias",
     "embedding.weight": "lm_head",
+    "lm_head.weight": "lm_head",
     "norm.weight": "post_lambdas",
 }
 """Maps a parameter name suffix to the entry of `optim.adam` that holds the parameter's Adam settings.

@@ -27,6 +27,7 @@ from llama_c4.model.accounting import (
     estimate_additional_memory_bytes,
     estimate_evaluation_bytes,
     estimate_memory_bytes,
+    num_budget_parameters,
     num_parameters,
 )
 from llama_c4.optim.momentum_schedule import check_scheduled_steps
@@ -58,7 +59,7 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
     """
     plan = _build_plan(
         config.training,
-        num_parameters=num_parameters(config.model),
+        num_parameters=num_budget_parameters(config.model),
         context_length=config.model.context_length,
         num_workers=num_data_shards(config.topology),
     )

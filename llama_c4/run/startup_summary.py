@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any, cast
 
 from llama_c4.config.formatting import format_count
-from llama_c4.config.schema import CustomScheduleConfig, RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, LlamaConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import describe_cache
-from llama_c4.model.accounting import num_parameters
+from llama_c4.model.accounting import num_budget_parameters, num_parameters
 from llama_c4.model.ops.linear import cpu_supports_bfloat16
 from llama_c4.optim.lr_schedule import compute_warmup_tokens
 from llama_c4.run.build import resolve_micro_batch_size
@@ -28,6 +30,7 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
         f"{format_count(plan.num_updates, 'update')} and {format_count(plan.num_epochs, 'epoch')}, on "
         f"{runtime.device} in {runtime.precision} with {format_count(runtime.threads, 'thread')}"
     )
+    yield from describe_budget(config)
     yield from runtime.notes
     yield _describe_runtime(config, runtime)
 
@@ -49,6 +52,28 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
                 f"the run ends during its warm-up, at {float(total_targets / warmup):.0%} of the peak learning rate"
             )
         yield f"warning: {problem}; lower lr_schedule.warmup_steps or raise the budget"
+
+
+def describe_budget(config: RunConfig) -> Iterator[str]:
+    """Yield a line for each way in which a Llama's options affect a budget that is given per parameter."""
+    model, per_parameter = config.model, config.training.tokens_per_parameter
+    if not isinstance(model, LlamaConfig) or per_parameter is None:
+        return
+    setting, counted = f"training.tokens_per_parameter={per_parameter:g}", num_budget_parameters(model)
+    uncounted = {"the untied head": not model.tie_embeddings, "the QK-norm scales": model.qk_norm}
+    if parts := " and ".join(part for part, is_present in uncounted.items() if is_present):
+        yield f"{setting} counts {counted:,} parameters, without {parts}"
+    if model.hidden_size % model.num_heads:  # no model with default heads exists to compare with
+        return
+    default = num_budget_parameters(dataclasses.replace(cast("Any", model), num_kv_heads=None, head_dim=None))
+    if counted != default:
+        heads = {"num_kv_heads": model.num_kv_heads, "head_dim": model.head_dim}
+        overrides = " and ".join(f"model.{name}={value}" for name, value in heads.items() if value)
+        yield (
+            f"with {overrides}, {setting} gives {abs(counted / default - 1):.1%} "
+            f"{'fewer' if counted < default else 'more'} targets than with the default heads; set "
+            "training.total_tokens to compare at equal budgets"
+        )
 
 
 def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:

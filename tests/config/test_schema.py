@@ -88,7 +88,8 @@ def test_the_three_kinds_partition_the_settings() -> None:
     variant = {"model": "llama", "optim": "accum_adamw", "lr_schedule": "linear", "data": "markov", "topology": "sync"}
     expected = [key for key in leaves() if find_leaf(key, variant.get(key.split(".")[0])) is not None]
     # Added settings are not part of the recipe while they have their backward-compatible value.
-    later = {key for key in get_legacy_defaults() if leaves()[key][0].kind == "recipe"}
+    later = {key for key in get_legacy_defaults().keys() & leaves().keys() if leaves()[key][0].kind == "recipe"}
+    later |= {key for key in leaves() if key.rpartition(".")[0] in get_legacy_defaults()}  # in a section that is null
     assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later - {"callbacks"})  # it is empty
 
 
@@ -96,7 +97,7 @@ def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -
     kinds = ("recipe", "machine", "observation")
     packed, adaptive = (compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus"))
     keys = [{key for kind in kinds for key in select_settings(config, kind)} for config in (packed, adaptive)]
-    (branch,) = get_nullable_sections()
+    (branch,) = (key for key in get_nullable_sections() if key.startswith("topology."))
     assert keys[1] - keys[0] == {key for key in leaves() if key.startswith(f"{branch}.")}
     topology = {key for key in leaves() if key.startswith("topology.")}
     assert {key for key in keys[1] if key.startswith("topology.")} == topology
@@ -107,4 +108,5 @@ def test_schema_has_no_default_values() -> None:
     optional = {name for cls in classes for name, info in get_fields(cls).items() if not info.is_required()}
     # Users' files and programs may omit these.
     counted = {"num_parameters", "num_embedding_parameters"}
+    optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

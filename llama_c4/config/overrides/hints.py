@@ -20,6 +20,21 @@ PRESET_KEYS = {
     "packed_total_tokens": "training.total_tokens",
     "packed_epoch_tokens": "training.epoch_tokens",
 }
+FOREIGN_MODEL_KEYS = {
+    "num_layers": ("num_hidden_layers", "n_layer", "n_layers"),
+    "num_heads": ("num_attention_heads", "n_head", "n_heads"),
+    "num_kv_heads": ("num_key_value_heads", "n_kv_head", "n_kv_heads", "n_query_groups"),
+    "head_dim": ("head_size",),
+    "tie_embeddings": ("tie_word_embeddings", "tie_weights", "weight_tying"),
+    "qk_norm": ("use_qk_norm", "norm_qk"),
+    "context_length": ("max_position_embeddings", "max_seq_len", "block_size"),
+    "norm_eps": ("rms_norm_eps",),
+    "init_std": ("initializer_range",),
+    "rope_scaling": ("rope_parameters",),
+    "rope_scaling.type": ("rope_scaling.rope_type",),
+    "rope_scaling.original_context_length": ("rope_scaling.original_max_position_embeddings",),
+}
+"""Key within `model` → its names in other frameworks. They are not aliases, because a custom model may take them."""
 _SPACED_OVERRIDE_PATTERN = re.compile(r"(?<![^\0])[^\0]*(?:(?:\0[=,]\0?|[=,]\0)(?![^\0]*=)[^\0]+)+")
 """Matches arguments, joined by NUL characters, that would be one override without the spaces around `=` or `,`."""
 
@@ -86,6 +101,9 @@ def explain_unassignable(key: str) -> str | None:
 
 def suggest_keys(key: str) -> str:
     """Suggest settings for a mistyped key, joined by `or`; empty if none is similar."""
+    for setting, names in FOREIGN_MODEL_KEYS.items():
+        if key in (f"model.{name}" for name in names):
+            return f"model.{setting}"
     candidates = [*leaves(), *group_choices()]
     name = key.rsplit(".", 1)[-1]
     same_name = [k for k in candidates if k.rsplit(".", 1)[-1] == name]

@@ -89,7 +89,8 @@ def _fold(section: dict[str, Any], key: str, schema: type, overridden: Collectio
         return
     for name in [name for name in section if name not in get_fields(schema)]:
         value = section.pop(name)
-        if value is None and f"{key}.{name}" in leaves():  # a built-in choice's setting that was unset with ~KEY
+        # A built-in choice's setting that was unset with ~KEY. For optional ones, such as head_dim, null is a value.
+        if value is None and any(leaf.info.is_required() for leaf in leaves().get(f"{key}.{name}", ())):
             arguments.pop(name, None)
         elif f"{key}.init_args.{name}" not in overridden:
             arguments[name] = _merge(arguments.get(name), value)

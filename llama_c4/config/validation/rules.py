@@ -16,6 +16,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import get_args
 
+from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import (
@@ -111,15 +112,8 @@ def check_attention(config: RunConfig) -> Iterator[str]:
                 "topology=sync or model=20m."
             )
         return
-    hidden, heads, length, windows = model.hidden_size, model.num_heads, model.context_length, model.window_blocks
-    if hidden % (2 * heads):
-        divisors = [h for h in range(1, hidden // 2 + 1) if hidden % (2 * h) == 0] if hidden <= 1_000_000 else []
-        nearest = sorted(sorted(divisors, key=lambda h: abs(h - heads))[:3])
-        hint = f"model.num_heads to one of {', '.join(map(str, nearest))}" if nearest else "an even model.hidden_size"
-        yield (
-            f"model.num_heads={heads}: must divide model.hidden_size={hidden} into heads of even size, because RoPE "
-            f"rotates pairs of channels. Set {hint}."
-        )
+    yield from check_attention_settings(model)
+    length, windows = model.context_length, model.window_blocks
     if model.document_end is not None and model.document_end >= model.vocab_size:
         yield (
             f"model.document_end={model.document_end}: expected a token id below model.vocab_size={model.vocab_size}. "

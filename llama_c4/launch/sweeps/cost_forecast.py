@@ -26,7 +26,7 @@ from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.launch.local_gpus import list_visible_gpus
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
-from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
+from llama_c4.model.accounting import get_parameter_shapes, num_non_embedding_parameters, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
@@ -267,16 +267,8 @@ def _count_parameter_elements(model: ModelConfig) -> dict[str, int]:
     """Count the elements of each named parameter without building the model, which would import torch."""
     if isinstance(model, CustomModelConfig):  # unknown, so files are forecast at their full size
         return {}
-    if isinstance(model, SpeedrunConfig):
-        return {name: math.prod(shape) for name, shape in parameter_shapes(model).items()}
-    width = model.hidden_size
-    layer = {f"attention.{name}": width**2 for name in ("wq", "wk", "wv", "wo")}
-    layer |= {f"ffn.{name}": width * model.intermediate_size for name in ("w_gate", "w_up", "w_down")}
-    layer |= {"attention_norm": width, "ffn_norm": width}
-    layers = {
-        f"layers.{index}.{name}.weight": size for index in range(model.num_layers) for name, size in layer.items()
-    }
-    return {"embedding.weight": model.vocab_size * width, **layers, "norm.weight": width}
+    shapes = parameter_shapes(model) if isinstance(model, SpeedrunConfig) else get_parameter_shapes(model)
+    return {name: math.prod(shape) for name, shape in shapes.items()}
 
 
 def check_data(runs: Sequence[ForecastRun]) -> list[str]:
