@@ -1,4 +1,4 @@
-"""Train our weights through the forward pass of Hugging Face's Llama. Only this parity module uses transformers."""
+"""Train our weights through the forward pass of transformers' Llama or Qwen3. Only this parity module uses them."""
 
 from __future__ import annotations
 
@@ -41,15 +41,17 @@ def build_transformers_engine(config: RunConfig, runtime: Runtime, plan: Trainin
     """Build an engine with our optimizer and initial weights around the Hugging Face model.
 
     Raises:
-        ConfigError: transformers is not installed.
+        ConfigError: transformers is not installed, or rejects the model's shape.
     """
     try:
-        from transformers import LlamaConfig, LlamaForCausalLM
+        from transformers import AutoConfig, AutoModelForCausalLM
     except ImportError as error:
         raise ConfigError("transformers is not installed") from error
     model = build_packed_model(config, runtime, workers=None)
+    if model.config.hidden_size % model.config.num_heads and not model.config.qk_norm:
+        raise ConfigError("transformers' Llama needs model.num_heads to divide model.hidden_size")
     hf_config = build_hf_config(model.config, dtype=str(runtime.param_dtype).removeprefix("torch."), eos_id=None)
-    hf_model: nn.Module = LlamaForCausalLM(LlamaConfig.from_dict(hf_config))
+    hf_model: nn.Module = AutoModelForCausalLM.from_config(AutoConfig.for_model(**hf_config))
     hf_model = hf_model.to(device=runtime.device, dtype=runtime.param_dtype)
     adapter = _HuggingFaceAdapter(model, hf_model)
     return SyncEngine(
