@@ -27,6 +27,7 @@ from llama_c4.config.composition.hydra_compose import Composition, compose_comma
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults, list_chosen_keys
 from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
 from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
@@ -74,7 +75,8 @@ def compose_config(
 
     Args:
         overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
-        follows_cache: If the user sets `data.cache_dir`, take the default data settings from that token cache.
+        follows_cache: If the user sets `data.cache_dir` or `data.tokenizer`, take the default settings from that
+            token cache or tokenizer.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
         runs_user_code: Construct a custom model to count its parameters. Must be false for overrides that were read
             from a run folder, which may come from someone else.
@@ -87,6 +89,11 @@ def compose_config(
     unknown_nodes, node_errors = check_extra_nodes(composition)
     errors = [*composition.errors, *node_errors, *_check_unexpanded_axes(composition, is_job=job_num is not None)]
     with use_as_hydra_config(config):
+        try:
+            if follows_cache:
+                apply_tokenizer_defaults(config, list_chosen_keys(config, applied, composition.defaults.files))
+        except ConfigError as error:
+            raise ConfigError(*errors, *error.messages) from error
         tree, unresolved = resolve_settings(config, [*get_fields(RunConfig), *unknown_nodes])
         try:
             apply_directories(config, tree["run"], request, applied, is_sweep=job_num is not None)

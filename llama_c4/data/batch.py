@@ -49,7 +49,7 @@ def split_among_workers(batch: Batch, num_workers: int) -> Batch:
 
 
 class BatchBuffer:
-    """Collects uint16 rows of T + 1 tokens, converting them to int64 directly in the buffer that is sent to the device.
+    """Collects rows of T + 1 tokens, converting them to int64 directly in the buffer that is sent to the device.
 
     On CUDA, inputs and targets share one pinned tensor [2, B, T], which is transferred in a single non-blocking copy.
     The buffer can be dropped immediately, because torch's pinned allocator does not reuse the memory until the copy has
@@ -68,7 +68,7 @@ class BatchBuffer:
             self._targets = np.empty_like(self._tokens)
 
     def put(self, start: int, rows: np.ndarray) -> None:
-        """Copy uint16 rows [n, T + 1] into the batch from row `start` on. Targets are the inputs shifted by one."""
+        """Copy rows [n, T + 1] into the batch from row `start` on. Targets are the inputs shifted by one."""
         destination = slice(start, start + len(rows))
         np.copyto(self._tokens[destination], rows[:, :-1])
         np.copyto(self._targets[destination], rows[:, 1:])

@@ -1,4 +1,4 @@
-"""Read a token cache: a manifest and shards of little-endian uint16 tokens.
+"""Read a token cache: a manifest and shards of little-endian tokens, uint16 or (for V > 65,536) uint32.
 
 A cache is a folder with the shards of two splits, `train` and `validation`, an exact copy of the tokenizer, and
 `manifest.json`, which is written last. A split is the concatenation of its shards, and every shard except the last has
@@ -7,9 +7,10 @@ and T targets for context length T. This module does not import torch, so that a
 
 Manifest keys:
 
-    format, version, dtype      `CACHE_FORMAT`, `CACHE_VERSION`, `TOKEN_DTYPE`
+    format, version, dtype      `CACHE_FORMAT`, `CACHE_VERSION`, `uint16-le` or `uint32-le`
     identity                    SHA-256 of the rest of the manifest; see `compute_manifest_identity`
-    vocab_size, eos_id          V; the token after each document (null for the synthetic source, `data=markov`)
+    vocab_size, eos_id          V, the tokenizer's size if there is one; the token after each document (null for the
+                                synthetic source, `data=markov`)
     shard_tokens                tokens per full shard
     source                      `kind`, and the settings that identify the corpus
     tokenizer                   `origin` (file, train or a repository), `revision`, `fingerprint` (SHA-256 of the file),
@@ -56,11 +57,22 @@ from llama_c4.config.errors import DataError
 
 CACHE_FORMAT = "llama-c4-token-cache"
 CACHE_VERSION = 1
-TOKEN_DTYPE = "uint16-le"
 CACHE_TOKENIZER_FILE = "tokenizer.json"
 PARTIAL_SUFFIX = ".partial"
 
-Tokens = NDArray[np.uint16]
+Tokens = NDArray[np.unsignedinteger[Any]]
+TokenDtype = np.dtype[np.unsignedinteger[Any]]
+UINT16: TokenDtype = np.dtype(np.uint16)
+
+
+def get_token_dtype(vocab_size: int) -> TokenDtype:
+    """Return the type that stores the ids of a vocabulary: uint16 for up to 65,536 entries, else uint32."""
+    return UINT16 if vocab_size <= 1 << 16 else np.dtype(np.uint32)
+
+
+def format_token_dtype(vocab_size: int) -> str:
+    """Format the manifest's `dtype` for a vocabulary."""
+    return f"{get_token_dtype(vocab_size).name}-le"
 
 
 def compute_manifest_identity(manifest: Mapping[str, Any]) -> str:
@@ -82,14 +94,14 @@ class Shard:
     num_tokens: int
     sha256: str
 
-    def check_size(self) -> None:
-        """Raise DataError unless the file exists and has two bytes per token."""
+    def check_size(self, dtype: TokenDtype) -> None:
+        """Raise DataError unless the file exists and has the size of its tokens."""
         try:
             size = self.path.stat().st_size
         except OSError as error:
             raise DataError(f"{self.path} cannot be read ({error.strerror}). {_CORRUPT_HINT}") from None
-        if size != 2 * self.num_tokens:
-            raise DataError(f"{self.path}: the shard has {size} bytes, expected {2 * self.num_tokens}. {_CORRUPT_HINT}")
+        if size != (expected := dtype.itemsize * self.num_tokens):
+            raise DataError(f"{self.path}: the shard has {size} bytes, expected {expected}. {_CORRUPT_HINT}")
 
     def check_hash(self) -> None:
         """Hash the file and raise DataError unless the SHA-256 matches the manifest."""
@@ -114,6 +126,7 @@ class TokenSplit:
             may also use a partial last group of shards.
         shards: The files, in order.
         vocab_size: V. A larger id in a shard indicates corruption.
+        dtype: The type of the tokens, on disk and in memory.
         row_targets: With sequence packing, the context length T that the rows were packed for; each row is one
             sequence. None for a continuous token stream, which can be cut into sequences of any length.
     """
@@ -132,6 +145,7 @@ class TokenSplit:
         self.name = name
         self.shards = shards
         self.vocab_size = vocab_size
+        self.dtype = get_token_dtype(vocab_size)
         self.num_documents = num_documents
         self.text_bytes = text_bytes
         self.complete = complete
@@ -169,9 +183,9 @@ class TokenSplit:
         Args:
             start: Index of the first token in the split.
             count: Number of tokens. The range must be inside the split.
-            out: Destination, contiguous uint16 [count]; None allocates a new array.
+            out: Destination, contiguous [count] of the split's `dtype`; None allocates a new array.
         Returns:
-            The tokens, uint16 [count]. This is `out` if it was given.
+            The tokens, [count]. This is `out` if it was given.
         Raises:
             ValueError: The range is outside the split, or `out` has the wrong shape or dtype.
             DataError: A shard is truncated, unreadable, or contains an id outside the vocabulary.
@@ -179,9 +193,9 @@ class TokenSplit:
         if start < 0 or count < 0 or start + count > self.num_tokens:
             raise ValueError(f"tokens [{start}, {start + count}) are outside a split of {self.num_tokens} tokens")
         if out is None:
-            out = np.empty(count, np.uint16)
-        if out.dtype != np.uint16 or out.shape != (count,) or not out.flags.c_contiguous:
-            raise ValueError(f"out must be contiguous uint16 [{count}], not {out.dtype} {list(out.shape)}")
+            out = np.empty(count, self.dtype)
+        if out.dtype != self.dtype or out.shape != (count,) or not out.flags.c_contiguous:
+            raise ValueError(f"out must be contiguous {self.dtype} [{count}], not {out.dtype} {list(out.shape)}")
         index, num_read = bisect.bisect_right(self._starts, start) - 1, 0
         while num_read < count:
             offset = start + num_read - self._starts[index]
@@ -202,7 +216,7 @@ def _read_tokens(path: Path, offset: int, out: Tokens) -> None:
     unfilled = out.view(np.uint8).data  # writing to these bytes fills `out`
     try:
         with path.open("rb", buffering=0) as file:
-            file.seek(2 * offset)
+            file.seek(out.itemsize * offset)
             while len(unfilled):
                 num_bytes = file.readinto(unfilled)
                 if not num_bytes:
@@ -269,7 +283,7 @@ class TokenCache:
             ) from None
         for split in (cache.train, cache.validation):
             for shard in split.shards:
-                shard.check_size()
+                shard.check_size(split.dtype)
         if verify:
             cache.verify()
         return cache
@@ -316,8 +330,9 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
         raise DataError(
             f"{file} has unsupported version {manifest.get('version')!r}; expected version {CACHE_VERSION}."
         )
-    if manifest.get("dtype") != TOKEN_DTYPE:
-        raise DataError(f"{file} has unsupported dtype {manifest.get('dtype')!r}; expected {TOKEN_DTYPE}.")
+    vocab_size = manifest.get("vocab_size")
+    if isinstance(vocab_size, int) and manifest.get("dtype") != (dtype := format_token_dtype(vocab_size)):
+        raise DataError(f"{file} has unsupported dtype {manifest.get('dtype')!r}; expected {dtype}.")
     if manifest.get("identity") != compute_manifest_identity(manifest):
         raise DataError(f"{file} was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest

@@ -47,8 +47,18 @@ from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import SourceFile
 from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.sources.text_files import translate_read_errors
-from llama_c4.data.tokenization.tokenizer import compute_file_fingerprint, read_tokenizer
+from llama_c4.data.tokenization.same_ids import find_id_difference
+from llama_c4.data.tokenization.tokenizer import (
+    Tokenizer,
+    compute_file_fingerprint,
+    load_cached_tokenizer,
+    read_tokenizer,
+)
+from llama_c4.log import get_logger
 
+logger = get_logger(__name__)
+
+_COMPARED_TOKENS = 1 << 15
 OTHER_SETTINGS = "was prepared with different settings"
 """Phrase by which callers recognize the error of `reject_differences`."""
 _HINT_START = re.compile(r";|\.(?= [A-Z]|$)")
@@ -85,6 +95,37 @@ def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
     raise DataError(f"{key}={token}, but data.cache_dir={cache.path} {problem}. {hint}.")
 
 
+def check_same_ids(cache: TokenCache, tokenizer: Tokenizer, *, vocab_size: int, model: object) -> None:
+    """Check that a model can read a cache that it was not trained on. The document separator is not compared.
+
+    Args:
+        cache: The token cache.
+        tokenizer: The model's tokenizer.
+        vocab_size: The model's vocabulary size.
+        model: The model's path or Hub name, for messages.
+    Raises:
+        DataError: The cache's tokenizer gives other ids, or the cache has none and its ids evidently differ.
+    """
+    record, setting = cache.manifest["tokenizer"], f"data.cache_dir={cache.path}"
+    hint = f"Prepare the text in another data.cache_dir with data.tokenizer={model}"
+    if record is None:
+        if cache.eos_id != tokenizer.eos_id:
+            raise DataError(
+                f"{setting}: the cache has no tokenizer, and its documents are not separated by the token "
+                f"{tokenizer.eos_id} of {model}. {hint}"
+            )
+        logger.warning(f"{setting}: token files have no tokenizer; assuming that it is the tokenizer of {model}")
+    else:
+        cached = load_cached_tokenizer(cache.path, record)
+        sample = cached.decode(cache.validation.read(0, min(cache.validation.num_tokens, _COMPARED_TOKENS)))
+        if difference := find_id_difference(cached, tokenizer, [sample.strip()]):
+            raise DataError(f"{setting}: the tokenizers of the cache and of {model} differ: {difference}. {hint}")
+    if cache.vocab_size > vocab_size:  # the additional ids may be padding or unused special tokens
+        max_id = int(cache.validation.read(0, cache.validation.num_tokens).max())
+        if max_id >= vocab_size:
+            raise DataError(f"{setting}: the cache contains id {max_id}, but {model} has {vocab_size} tokens. {hint}")
+
+
 def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> list[str]:
     """List the differences between a cache and a data config, one per line; see `check_cache`."""
     if isinstance(data, MarkovConfig):
@@ -95,10 +136,19 @@ def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> li
     is_local_c4 = isinstance(data, C4FilesConfig)
     source = C4Files(train=[], validation=[]) if is_local_c4 else build_source(data, temporary_dir=Path())
     differences = compare_settings(
-        cache.manifest, build_text_settings(data, source, vocab_size=vocab_size) | row_settings
+        cache.manifest,
+        build_text_settings(data, source, vocab_size=remove_padding(vocab_size, cache, data)) | row_settings,
     )
     differences += compare_tokenizer(cache.manifest, data, fetch=False)
     return differences + (_compare_moved_files(cache, data) if isinstance(data, C4FilesConfig | FilesConfig) else [])
+
+
+def remove_padding(vocab_size: int, cache: TokenCache, data: TextConfig) -> int:
+    """Return the vocabulary size that a model requires of a cache.
+
+    The embedding may have more rows than a given tokenizer has entries. A trained tokenizer has the model's size.
+    """
+    return vocab_size if data.tokenizer == "train" else min(vocab_size, cache.vocab_size)
 
 
 def _compare_moved_files(cache: TokenCache, data: C4FilesConfig | FilesConfig) -> list[str]:
@@ -321,6 +371,11 @@ def find_capacity_error(
     Returns:
         An error message with the command that prepares enough tokens, or None if the cache is large enough.
     """
+    if not cache.train.num_tokens:
+        return (
+            f"data.cache_dir={cache.path}: the cache has only validation text. Use it with `llama-c4 evaluate`, or "
+            "prepare another data.cache_dir with training text in data.files."
+        )
     if data.fixed_tokens is not None:
         needed_blocks = data.fixed_tokens // context_length
     sequences_per_pass = _count_blocks_per_pass(cache, data, context_length)

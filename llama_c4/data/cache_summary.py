@@ -27,11 +27,15 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
     if isinstance(data, MarkovConfig):
         return [], []
     provenance, lines, warnings = read_provenance(cache.path), list[str](), list_split_warnings(cache)
+    if not cache.train.num_tokens:
+        files = _format_files([file["name"] for file in cache.manifest["splits"]["validation"]["files"]])
+        lines = [f"validation: {format_count(cache.validation.num_documents, 'document')} from {files}"]
+        return [*lines, *filter(None, [describe_skipped_rows(cache.manifest)])], warnings
     if "overlap" in provenance:
         overlap = Overlap(**provenance["overlap"])
     else:
         train, validation = ([shard.path for shard in split.shards] for split in (cache.train, cache.validation))
-        overlap = measure_overlap(train, validation, cache.eos_id)
+        overlap = measure_overlap(train, validation, cache.eos_id, cache.train.dtype)
     for split, num_scanned_documents in (cache.train, overlap.train), (cache.validation, overlap.validation):
         files = provenance.get("dataset_files", {}).get(split.name) or cache.manifest["splits"][split.name]["files"]
         line = (

@@ -33,7 +33,7 @@ class FixedSetStream:
     """A `BlockStream` that makes repeated passes over the fixed set.
 
     Attributes:
-        blocks: The set in file order, read once and kept in memory at two bytes per token.
+        blocks: The set in file order, read once and kept in memory in the cache's token type.
     """
 
     def __init__(

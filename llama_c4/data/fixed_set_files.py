@@ -2,7 +2,7 @@
 
 The set is the first M sequences (`blocks` in the code) of a token cache, one per row. T is the context length.
 
-    train_tokens.npy             uint16 [M, T + 1]: inputs are row[:T], targets row[1:]
+    train_tokens.npy             uint16 [M, T + 1] (uint32 if the cache is): inputs are row[:T], targets row[1:]
     attention_segment_ends.npy   int32 [M, segments]: ascending ends of each row's attention segments, padded with T;
                                  with sequence packing, there is a leading 0 and at least T / 128 columns
     dataset_info.json            specification, source, checksums and the digest of the set
@@ -72,7 +72,7 @@ class FixedSet:
     """A fixed set with memory-mapped arrays.
 
     Attributes:
-        tokens: uint16 [M, T + 1].
+        tokens: uint16 or uint32 [M, T + 1].
         segment_ends: int32 [M, segments].
         info: The content of `dataset_info.json`.
     """
@@ -82,7 +82,7 @@ class FixedSet:
     info: dict[str, Any]
 
     def blocks(self, context_length: int) -> np.ndarray:
-        """Cut the rows into sequences of a shorter context length, uint16 [B, context_length + 1].
+        """Cut the rows into sequences of a shorter context length, [B, context_length + 1].
 
         Raises:
             DataError: The context length does not divide T.
@@ -154,7 +154,7 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     except FileExistsError:
         raise DataError(f"{folder} already exists and will not be overwritten. Choose another folder.") from None
     except OSError as error:
-        num_bytes = 2 * spec.num_rows * (spec.context_length + 1)
+        num_bytes = cache.train.dtype.itemsize * spec.num_rows * (spec.context_length + 1)
         raise TrainingError(describe_write_error(folder, error, needed_bytes=num_bytes)) from error
     return info["identity"]
 
@@ -293,12 +293,14 @@ def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
         np.load(folder / name, mmap_mode="r", allow_pickle=False) for name in (TOKENS_FILE, SEGMENT_ENDS_FILE)
     )
     if (
-        tokens.dtype != np.uint16
+        tokens.dtype not in (np.uint16, np.uint32)
         or ends.dtype.kind != "i"
         or (tokens.ndim, ends.ndim, len(ends)) != (2, 2, len(tokens))
     ):
         shapes = f"{tokens.dtype} {list(tokens.shape)} and {ends.dtype} {list(ends.shape)}"
-        raise DataError(f"{folder}: the arrays are {shapes}; expected uint16 [M, T + 1] and int32 [M, segments].")
+        raise DataError(
+            f"{folder}: the arrays are {shapes}; expected uint16 or uint32 [M, T + 1] and int32 [M, segments]."
+        )
     return tokens, ends if ends[:, :1].any() else ends[:, 1:]
 
 
@@ -339,12 +341,12 @@ def _write_tokens(path: Path, cache: TokenCache, spec: FixedSetSpec) -> tuple[li
 
     Uses ordinary writes, because writing to a memory-mapped file on a full disk kills the process.
     """
-    ends, checksum = list[np.ndarray](), 0
+    ends, checksum, dtype = list[np.ndarray](), 0, cache.train.dtype.newbyteorder("<")
     with path.open("wb") as file:
         shape = (spec.num_rows, spec.context_length + 1)
-        np.lib.format.write_array_header_1_0(file, {"descr": "<u2", "fortran_order": False, "shape": shape})
+        np.lib.format.write_array_header_1_0(file, {"descr": dtype.str, "fortran_order": False, "shape": shape})
         for rows in _read_rows(cache, spec):
-            file.write(rows.astype("<u2").tobytes())
+            file.write(rows.astype(dtype).tobytes())
             checksum += _compute_checksum([rows], first_row=len(ends))
             ends += _find_row_segment_ends(rows, spec)
     return ends, checksum

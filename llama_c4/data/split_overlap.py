@@ -10,6 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
+from llama_c4.data.cache import UINT16, TokenDtype
+
 _CHUNK_BYTES = 1 << 18
 
 
@@ -38,21 +40,24 @@ class Overlap:
         )
 
 
-def measure_overlap(train: Iterable[Path], validation: Iterable[Path], separator: int | None) -> Overlap:
+def measure_overlap(
+    train: Iterable[Path], validation: Iterable[Path], separator: int | None, dtype: TokenDtype = UINT16
+) -> Overlap:
     """Compare the shards of two splits in one pass; memory grows only with the number of validation documents.
 
     Args:
         train: The token files of the training split.
         validation: The token files of the validation split.
         separator: Id of the token between documents; None treats each split as one document.
+        dtype: The type of the tokens in the files.
     """
-    unmatched_documents = Counter(_hash_documents(validation, separator))
+    unmatched_documents = Counter(_hash_documents(validation, separator, dtype))
     num_validation, num_tokens = (
         unmatched_documents.total(),
         sum(length * count for (length, _), count in unmatched_documents.items()),
     )
     num_train = duplicate_tokens = 0
-    for length, digest in _hash_documents(train, separator):
+    for length, digest in _hash_documents(train, separator, dtype):
         num_train += 1
         duplicate_tokens += length * unmatched_documents.pop((length, digest), 0)
     return Overlap(
@@ -60,19 +65,19 @@ def measure_overlap(train: Iterable[Path], validation: Iterable[Path], separator
     )
 
 
-def _hash_documents(shards: Iterable[Path], separator: int | None) -> Iterator[tuple[int, bytes]]:
+def _hash_documents(shards: Iterable[Path], separator: int | None, dtype: TokenDtype) -> Iterator[tuple[int, bytes]]:
     """Yield the token count and hash of each non-empty document."""
     length, digest = 0, hashlib.sha256()
     for shard in shards:
         with shard.open("rb") as file:
             while chunk := file.read(_CHUNK_BYTES):
-                tokens, start = np.frombuffer(chunk, "<u2"), 0
+                tokens, start = np.frombuffer(chunk, dtype.newbyteorder("<")), 0
                 for end in [] if separator is None else np.flatnonzero(tokens == separator).tolist():
-                    digest.update(chunk[2 * start : 2 * end])
+                    digest.update(tokens[start:end].data)
                     if length + end > start:
                         yield length + end - start, digest.digest()
                     length, digest, start = 0, hashlib.sha256(), end + 1
-                digest.update(chunk[2 * start :])
+                digest.update(tokens[start:].data)
                 length += len(tokens) - start
     if length:
         yield length, digest.digest()

@@ -5,7 +5,7 @@ train.bin, val.bin (nanoGPT)
 NAME_train_000001.bin …, NAME_val_000000.bin (llm.c)
     a header of 256 little-endian int32, of which the first three are the magic number 20240520, the version 1 and the
     number of tokens; then the tokens, little-endian uint16. Every document starts with a begin (BOS) token, and a
-    document can continue in the next file.
+    document can continue in the next file. Llama 3 files have the magic number 20240801, version 7 and uint32 tokens.
 train_tokens.npy (nanogpt-fullbatch)
     rows of T + 1 tokens for context length T, to which sequence packing was already applied; see `fixed_set_files`
 """
@@ -34,12 +34,14 @@ MAGIC, VERSION = 20240520, 1
 _HEADER_INTS = 256
 _PIECE_TOKENS = 1 << 24
 _LLAMA3_MAGIC = 20240801
+_FORMATS = {MAGIC: (VERSION, np.dtype("<u2")), _LLAMA3_MAGIC: (7, np.dtype("<u4"))}
+"""Magic number → version and token type."""
 _NANOGPT_NAMES = ("train.bin", "val.bin")
 _FINEWEB_PATTERNS = {"train": "fineweb_train_*.bin", "validation": "fineweb_val_*.bin"}
 
 
 def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
-    """Memory-map the tokens of a file, uint16 [n].
+    """Memory-map the tokens of a file, uint16 or uint32 [n].
 
     Args:
         path: The file.
@@ -51,28 +53,27 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
         size = path.stat().st_size
         header = np.fromfile(path, "<i4", count=_HEADER_INTS)
         magic = int(header[0]) if len(header) else None
-        if magic == _LLAMA3_MAGIC:
-            raise DataError(f"{path} contains uint32 Llama 3 tokens; expected uint16. Tokenize with GPT-2 instead.")
-        if magic is None or (magic == MAGIC and len(header) < _HEADER_INTS):
+        if magic is None or (magic in _FORMATS and len(header) < _HEADER_INTS):
             raise DataError(f"{path} is truncated ({size} bytes). Download or write it again.")
-        if magic != MAGIC:
+        if magic not in _FORMATS:
             if raw:
                 return _read_raw(path, header.tobytes())
             raise DataError(
                 f"{path} begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens "
                 "without a header, set data.raw_tokens=true. Otherwise download the file again."
             )
-        if header[1] != VERSION:
+        version, dtype = _FORMATS[magic]
+        if header[1] != version:
             raise DataError(
-                f"{path} has unsupported version {header[1]}; expected version {VERSION}. Download the files of "
+                f"{path} has unsupported version {header[1]}; expected version {version}. Download the files of "
                 "kjj0/fineweb10B-gpt2."
             )
-        expected_size = header.nbytes + 2 * int(header[2])
+        expected_size = header.nbytes + dtype.itemsize * int(header[2])
         if size != expected_size:
             raise DataError(f"{path} has {size} bytes, but its header implies {expected_size}. Download it again.")
         if size == header.nbytes:
-            return np.empty(0, np.uint16)
-        return np.asarray(np.memmap(path, "<u2", "r", offset=header.nbytes))
+            return np.empty(0, dtype)
+        return np.asarray(np.memmap(path, dtype, "r", offset=header.nbytes))
 
 
 def _read_raw(path: Path, head: bytes) -> Tokens:
@@ -85,15 +86,20 @@ def _read_raw(path: Path, head: bytes) -> Tokens:
     # In wider integers, the upper 16 bits of any realistic token id are nearly zero.
     low, high = tokens[: 1 << 16 : 2], tokens[1 : 1 << 16 : 2]
     if len(high) >= 64 and (high.max() == 0 or (high.max() < 4 and low.max() > 255)):
-        raise DataError(f"{path} appears to contain 32- or 64-bit tokens. Convert them with astype('uint16').")
+        raise DataError(
+            f"{path} appears to contain 32- or 64-bit tokens, but files without a header are uint16. Convert them with "
+            "astype('uint16'), or add a header with llama_c4.data.token_files.write_token_file(path, tokens)."
+        )
     return tokens
 
 
 def write_token_file(path: Path | str, tokens: np.ndarray) -> None:
     """Write tokens, such as [begin, …, begin, …], to a file in the llm.c format."""
     header = np.zeros(_HEADER_INTS, "<i4")
-    header[:3] = MAGIC, VERSION, len(tokens)
-    Path(path).write_bytes(header.tobytes() + np.asarray(tokens).astype("<u2").tobytes())
+    magic = MAGIC if np.max(tokens, initial=0) < 1 << 16 else _LLAMA3_MAGIC
+    version, dtype = _FORMATS[magic]
+    header[:3] = magic, version, len(tokens)
+    Path(path).write_bytes(header.tobytes() + np.asarray(tokens).astype(dtype).tobytes())
 
 
 class TokenFiles:
@@ -180,10 +186,10 @@ class TokenFiles:
                 rows = np.load(path, mmap_mode="r", allow_pickle=False)
             except ValueError as error:
                 raise DataError(f"{path} cannot be read as an array ({error}). Download it again.") from None
-        if rows.dtype != np.uint16 or rows.ndim != 2:
+        if rows.dtype not in (np.uint16, np.uint32) or rows.ndim != 2:
             raise DataError(
                 f"{path} contains {rows.dtype} {list(rows.shape)}; "
-                "expected uint16 [sequences, context_length + 1]. Download it again."
+                "expected uint16 or uint32 [sequences, context_length + 1]. Download it again."
             )
         if rows.shape[1] != self._row_tokens:
             raise DataError(

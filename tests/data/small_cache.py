@@ -14,7 +14,6 @@ from llama_c4.data.cache import (
     CACHE_FORMAT,
     CACHE_VERSION,
     MANIFEST_FILE,
-    TOKEN_DTYPE,
     TokenCache,
     compute_manifest_identity,
 )
@@ -52,7 +51,7 @@ def write_cache(
     manifest = {
         "format": CACHE_FORMAT,
         "version": CACHE_VERSION,
-        "dtype": TOKEN_DTYPE,
+        "dtype": "uint16-le",
         "ancestors": [{"identity": identity, "train_tokens": tokens} for identity, tokens in ancestors],
         "vocab_size": vocab_size,
         "eos_id": None,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from pathlib import Path
@@ -39,12 +40,7 @@ def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict
         Dotted key → value. If `data.cache_dir` is in `explicit`, this includes every setting that the cache records,
         such as `data.name`. Otherwise it includes only the shard size.
     """
-    try:
-        folder = Path(get_dotted(tree, "data.cache_dir"))
-        mtime_ns = (folder / MANIFEST_FILE).stat().st_mtime_ns
-        settings = _read_settings(folder, mtime_ns)
-    except (OSError, ValueError, TypeError, KeyError, AttributeError):
-        return {}
+    settings = read_cache_settings(get_dotted(tree, "data.cache_dir"))
     if "data.cache_dir" not in explicit:
         settings = {key: value for key, value in settings.items() if key == SHARD_TOKENS}
     user_keys = {key for key in SOURCE_PATH_KEYS if _is_local_path(key, get_dotted(tree, key))}
@@ -56,6 +52,18 @@ def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict
     if "data.class_path" in settings:
         settings = settings | {"data._target_": settings["data.class_path"]}
     return {key: copy.deepcopy(value) for key, value in settings.items() if key not in user_keys}
+
+
+def read_cache_settings(cache_dir: Any) -> dict[str, Any]:
+    """Read dotted key → value for all settings that a cache records; empty if there is no valid cache.
+
+    Do not modify the result.
+    """
+    try:
+        folder = Path(os.path.expanduser(cache_dir))  # noqa: PTH111 - Path raises for an unknown user
+        return _read_settings(folder, (folder / MANIFEST_FILE).stat().st_mtime_ns)
+    except (OSError, ValueError, TypeError, KeyError, AttributeError):
+        return {}
 
 
 def _is_local_path(key: str, value: Any) -> bool:

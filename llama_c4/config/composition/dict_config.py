@@ -19,6 +19,7 @@ from llama_c4.config.compose import apply_cache_defaults, apply_presets, expand_
 from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
 from llama_c4.config.conf_files import CONTROL_GROUP
 from llama_c4.config.custom_model import with_parameter_counts
@@ -62,6 +63,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     }
     _unset_replaced_defaults(config, values, explicit)
     complete_custom_sections(config, explicit=explicit)
+    apply_tokenizer_defaults(config, explicit)
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
     tree, unresolved = resolve_settings(config, names)

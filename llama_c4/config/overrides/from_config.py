@@ -7,6 +7,7 @@ import re
 from typing import Any, cast
 
 from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
+from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, EOS_KEY, VOCAB_KEY
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names, group_choices
 from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.dotted_keys import flatten_keys
@@ -42,6 +43,8 @@ def to_overrides(config: RunConfig) -> list[str]:
         for key, value in settings.items()
         if (not _is_same(defaults[key], value) if key in defaults else not _is_entry_default(key, value))
     ]
+    if "data.tokenizer" in changed and settings["data.tokenizer"] != "train":  # or they would be derived again
+        changed += [key for key in (EOS_KEY, VOCAB_KEY, CACHE_KEY) if key not in changed]
     unset_implicitly = list_keys_to_unset({key: settings[key] for key in changed if settings[key] is not None})
     override_keys = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in unset_implicitly]
     overrides = [*choices, *(format_override(_spell(key), settings[key]) for key in override_keys)]

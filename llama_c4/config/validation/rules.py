@@ -41,7 +41,7 @@ from llama_c4.config.schema import (
     WsdConfig,
 )
 from llama_c4.config.validation.custom_rules import check_custom_parts, list_single_model_parts
-from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
+from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_evaluation_only, is_on_hub
 from llama_c4.config.validation.group_rules import check_param_groups
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
@@ -445,8 +445,15 @@ def check_data_source(config: RunConfig) -> Iterator[str]:
             "data.files=null: data=c4_files reads local files. Set data.files=FOLDER, where FOLDER contains "
             "c4-train.*.json.gz and c4-validation.*.json.gz, or use a glob."
         )
-    if isinstance(data, FilesConfig) and data.files is None:
+    if isinstance(data, FilesConfig) and data.files is None and data.validation_files is None:
         yield "data.files=null: data=files reads local text files. Set data.files=FOLDER, or use a file or a glob."
+    elif is_evaluation_only(data) and data.tokenizer == "train":
+        yield (
+            "data.files=null: there is no text to train a tokenizer on. Set data.files=FOLDER or, for a cache with "
+            "only evaluation text, data.tokenizer=RUN."
+        )
+    elif is_evaluation_only(data) and data.longest_document is not None:
+        yield f"data.longest_document={data.longest_document} has no effect without data.files. Remove it."
 
 
 RULES = (

@@ -1,7 +1,7 @@
 """Stream the sequences of a token cache in a seeded order.
 
 In the code, a sequence is called a `block`; it has T + 1 tokens for context length T. A span is a range of consecutive
-sequences that are shuffled together. The stream reads one span at a time as uint16, and converts sequences to int64
+sequences that are shuffled together. The stream reads one span at a time, and converts sequences to int64
 only when it assembles a batch.
 """
 
@@ -43,7 +43,7 @@ class _LoadedSpan:
     """A span in memory.
 
     Attributes:
-        blocks: Views into `buffer`, uint16 [num_blocks, T + 1].
+        blocks: Views into `buffer`, [num_blocks, T + 1].
         rows: Indices into `blocks`, in shuffled order.
     """
 
@@ -236,7 +236,7 @@ class ShuffledStream:
         if self._free_buffers:
             return self._free_buffers.pop()
         max_span_blocks = max(self._order.span(span_index).num_blocks for span_index in range(self._order.num_spans))
-        return np.empty((max_span_blocks - 1) * self._stride + self._context_length + 1, dtype=np.uint16)
+        return np.empty((max_span_blocks - 1) * self._stride + self._context_length + 1, dtype=self._split.dtype)
 
     def _read(self, span_index: int, buffer: np.ndarray, cancelled: threading.Event) -> _LoadedSpan:
         span = self._order.span(span_index)

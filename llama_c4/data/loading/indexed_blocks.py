@@ -51,7 +51,7 @@ def read_blocks(
 
 
 class InMemoryBlocks:
-    """Sequences that are read once, in a single pass over the split, and kept in memory as uint16.
+    """Sequences that are read once, in a single pass over the split, and kept in memory in its token type.
 
     Args:
         split: The split to read.
@@ -64,7 +64,7 @@ class InMemoryBlocks:
 
     @classmethod
     def from_rows(cls, rows: np.ndarray) -> InMemoryBlocks:
-        """Wrap full sequences that are already in memory or memory-mapped, uint16 [B, T + 1]."""
+        """Wrap full sequences that are already in memory or memory-mapped, [B, T + 1]."""
         blocks = cls.__new__(cls)
         blocks._rows, blocks._num_targets = rows, np.full(len(rows), rows.shape[1] - 1)
         return blocks
@@ -91,7 +91,7 @@ class InMemoryBlocks:
 def _read_rows(
     split: TokenSplit, indices: Sequence[int] | np.ndarray, context_length: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Read zero-padded rows, uint16 [B, T + 1], and the number of targets in each row, int64 [B]."""
+    """Read zero-padded rows, [B, T + 1], and the number of targets in each row, int64 [B]."""
     blocks = np.asarray(indices, dtype=np.int64)
     num_blocks = count_blocks_with_remainder(split, context_length)
     if blocks.size and (blocks.min() < 0 or blocks.max() >= num_blocks):
@@ -99,7 +99,7 @@ def _read_rows(
             f"indices {blocks.min()} to {blocks.max()} exceed the {num_blocks} sequences of the {split.name} split "
             f"({split.num_tokens} tokens, context_length {context_length})"
         )
-    rows = np.zeros((len(blocks), context_length + 1), dtype=np.uint16)
+    rows = np.zeros((len(blocks), context_length + 1), dtype=split.dtype)
     token_offsets = blocks * split.block_stride(context_length)
     num_targets = np.minimum(context_length, split.num_tokens - 1 - token_offsets)
     is_first_in_read = np.diff(blocks, prepend=blocks[:1] - 2) != 1

@@ -190,7 +190,7 @@ class RangeOrder:
 
     Args:
         total_blocks: Number of sequences to use, counted from the start of the cache.
-        buffer_size_mib: Size of a range in MiB of uint16 tokens.
+        buffer_size_mib: Size of a range in MiB, at two bytes per token even if the cache has uint32 tokens.
         context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
         pass_index: k, the index of this pass over the sequences.

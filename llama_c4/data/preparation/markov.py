@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import CACHE_FORMAT, CACHE_VERSION, TokenCache
+from llama_c4.data.cache import CACHE_FORMAT, CACHE_VERSION, TokenCache, get_token_dtype
 from llama_c4.data.cache_match import compare_settings, has_enough_tokens, reject_differences
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
@@ -59,6 +59,7 @@ class MarkovPreparation:
             shard_tokens=self._data.shard_tokens,
             start=FullShards(),
             on_full_shard=lambda _: None,
+            dtype=get_token_dtype(self._settings["vocab_size"]),
         )
         try:
             for tokens in self._chain.tokens(split, num_tokens):

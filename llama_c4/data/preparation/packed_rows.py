@@ -18,7 +18,16 @@ import numpy as np
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig, TokenFilesConfig
-from llama_c4.data.cache import CACHE_FORMAT, CACHE_TOKENIZER_FILE, CACHE_VERSION, TokenCache, Tokens, TokenSplit
+from llama_c4.data.cache import (
+    CACHE_FORMAT,
+    CACHE_TOKENIZER_FILE,
+    CACHE_VERSION,
+    TokenCache,
+    TokenDtype,
+    Tokens,
+    TokenSplit,
+    get_token_dtype,
+)
 from llama_c4.data.cache_match import compare_files, compare_settings, has_enough_tokens, reject_differences
 from llama_c4.data.preparation.partial_cache import TEXT_CACHE_FOLDER, WorkingFolder, claim_working_folder
 from llama_c4.data.preparation.progress import PreparationDisplay
@@ -54,7 +63,7 @@ class TokenFilesPreparation:
         display: PreparationDisplay,
     ) -> None:
         self._data, self._display, self._context_length = data, display, context_length
-        self._vocab_size = vocab_size
+        self._vocab_size, self._dtype = vocab_size, get_token_dtype(vocab_size)
         self._min_tokens = {
             "train": data.train_tokens or train_tokens_needed,
             "validation": None if data.validation_tokens is None else data.validation_tokens + 1,
@@ -83,7 +92,7 @@ class TokenFilesPreparation:
                 working_folder, "train", source.rows() if is_packed else source.stream("train"), source
             ),
         }
-        overlap = asdict(working_folder.measure_overlap(splits, self._data.document_begin))
+        overlap = asdict(working_folder.measure_overlap(splits, self._data.document_begin, self._dtype))
         skipped = source.selection.skipped_names()
         working_folder.write_provenance({"overlap": overlap, "packing": source.packing, "skipped_files": skipped})
         return {
@@ -106,7 +115,7 @@ class TokenFilesPreparation:
         self, working_folder: WorkingFolder, split: str, pieces: Iterator[Tokens], source: TokenFiles
     ) -> dict[str, Any]:
         record = write_tokens(
-            working_folder, split, pieces, self._data.shard_tokens, self._min_tokens[split], self._display
+            working_folder, split, pieces, self._data.shard_tokens, self._min_tokens[split], self._display, self._dtype
         )
         files = [
             {"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in source.opened_files[split]
@@ -195,16 +204,16 @@ class PackedTextPreparation:
 
     def _pack(self, working_folder: WorkingFolder, text_cache: TokenCache) -> dict[str, Any]:
         assert text_cache.eos_id is not None
-        row_settings = self._row_settings["rows"]
+        row_settings, dtype = self._row_settings["rows"], text_cache.train.dtype
         # Each EOS serves as the next document's begin token, so the first document needs an extra EOS.
-        pieces = chain([np.array([text_cache.eos_id], np.uint16)], _read_pieces(text_cache.train))
+        pieces = chain([np.array([text_cache.eos_id], dtype)], _read_pieces(text_cache.train))
         packed = pack_stream(
             pieces,
             begin=text_cache.eos_id,
             longest=row_settings["longest_document"],
             row_tokens=row_settings["context_length"] + 1,
         )
-        record = write_tokens(working_folder, "train", packed, self._data.shard_tokens, None, self._display)
+        record = write_tokens(working_folder, "train", packed, self._data.shard_tokens, None, self._display, dtype)
         text_record = text_cache.manifest["splits"]["train"]
         return {**record, **{key: text_record[key] for key in ("documents", "complete", "files", "skipped")}}
 
@@ -221,6 +230,7 @@ def write_tokens(
     shard_tokens: int,
     min_tokens: int | None,
     display: PreparationDisplay,
+    dtype: TokenDtype,
 ) -> dict[str, Any]:
     """Write tokens to the shards of a split until it has enough.
 
@@ -231,12 +241,18 @@ def write_tokens(
         shard_tokens: Tokens per full shard.
         min_tokens: Stop once the split has this many tokens; None writes all pieces.
         display: Shows progress.
+        dtype: The type in which the tokens are stored.
     Returns:
         The manifest record of the split.
     """
     display.start(split)
     writer = SplitWriter(
-        working_folder.path, split, shard_tokens=shard_tokens, start=FullShards(), on_full_shard=lambda _: None
+        working_folder.path,
+        split,
+        shard_tokens=shard_tokens,
+        start=FullShards(),
+        on_full_shard=lambda _: None,
+        dtype=dtype,
     )
     complete = True
     try:

@@ -18,6 +18,7 @@ from llama_c4.data.cache import (
     MANIFEST_FILE,
     Shard,
     TokenCache,
+    TokenDtype,
     compute_manifest_identity,
     get_partial_path,
 )
@@ -115,10 +116,10 @@ class WorkingFolder:
         """Write `provenance.json`, which records how the cache was prepared."""
         _write_json(self.path / PROVENANCE_FILE, record)
 
-    def measure_overlap(self, splits: dict[str, Any], separator: int | None) -> Overlap:
+    def measure_overlap(self, splits: dict[str, Any], separator: int | None, dtype: TokenDtype) -> Overlap:
         """Count the validation documents that also occur in training, given the splits' manifest records."""
         train, validation = (map(self._locate, splits[name]["shards"]) for name in ("train", "validation"))
-        return measure_overlap(train, validation, separator)
+        return measure_overlap(train, validation, separator, dtype)
 
     def reset(self) -> None:
         """Delete all progress, so that the next preparation cannot resume from it."""
@@ -171,9 +172,7 @@ class WorkingFolder:
     def _verify_shards(self) -> bool:
         """Hash the journal's shards, which a machine crash may have corrupted. Raises DataError on a mismatch."""
         for record in self._list_shards():
-            shard = Shard(self._locate(record), record["tokens"], record["sha256"])
-            shard.check_size()
-            shard.check_hash()
+            Shard(self._locate(record), record["tokens"], record["sha256"]).check_hash()
         return True
 
     def _locate(self, shard: dict[str, Any]) -> Path:

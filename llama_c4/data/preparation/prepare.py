@@ -20,6 +20,7 @@ from llama_c4.config.composition.cache_defaults import SOURCE_PATH_KEYS, SOURCE_
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import DataConfig, MarkovConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.validation.exclusive_keys import is_evaluation_only
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_code import check_cache_code, record_cache_code
 from llama_c4.data.cache_match import check_cache, find_capacity_error
@@ -103,7 +104,7 @@ def prepare(
             record_cache_code(data)
         if not skip_saving_paths and not isinstance(data, MarkovConfig):
             _save_source_locations(path, data)
-    if cache.train.num_blocks(context_length) == 0:
+    if cache.train.num_blocks(context_length) == 0 and not is_evaluation_only(data):
         raise DataError(
             f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one sequence of "
             f"model.context_length={context_length} targets. Use more text or a shorter context."

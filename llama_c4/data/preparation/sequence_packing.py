@@ -19,12 +19,12 @@ def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[
     """Pack the documents in a token array into rows.
 
     Args:
-        tokens: uint16 [n]. Tokens before the first begin token are skipped.
+        tokens: [n]. Tokens before the first begin token are skipped.
         begin: Id of the BOS token that starts every document.
         longest: Maximum tokens per document, including the begin token.
         row_tokens: Tokens per row, T + 1 for context length T.
     Returns:
-        The full rows, uint16 [rows, T + 1], and the index in `tokens` of the first document after those rows.
+        The full rows, [rows, T + 1], and the index in `tokens` of the first document after those rows.
     """
     starts = np.flatnonzero(tokens == begin)
     lengths = np.minimum(np.diff(starts, append=len(tokens)), longest)
@@ -37,12 +37,12 @@ def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[
         rows.append(truncated_documents[offsets[next_document] : offsets[next_document] + row_tokens])
         next_document = int(np.searchsorted(offsets, offsets[next_document] + row_tokens))
     next_start = int(starts[next_document]) if next_document < len(starts) else len(tokens)
-    return np.stack(rows) if rows else np.empty((0, row_tokens), np.uint16), next_start
+    return np.stack(rows) if rows else np.empty((0, row_tokens), tokens.dtype), next_start
 
 
 def pack_stream(pieces: Iterable[Tokens], *, begin: int, longest: int, row_tokens: int) -> Iterator[Tokens]:
     """Apply `pack` to a token stream that arrives in pieces. The rows do not depend on the piece boundaries."""
-    pending = np.empty(0, np.uint16)
+    pending: Tokens = np.empty(0, np.uint16)  # concatenation widens it to the type of the pieces
     for piece in pieces:
         pending = np.concatenate([pending, piece])
         rows, next_start = pack(pending, begin=begin, longest=longest, row_tokens=row_tokens)

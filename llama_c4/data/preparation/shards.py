@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import Tokens, count_unknown_tokens
+from llama_c4.data.cache import UINT16, TokenDtype, Tokens, count_unknown_tokens
 from llama_c4.data.sources.documents import Document, ReadSnapshot
 from llama_c4.runtime.atomic_io import DISK_FULL_ERRNOS, flush_to_disk, move
 
@@ -23,7 +23,7 @@ class EncodedBatch:
     """Consecutive tokenized documents.
 
     Attributes:
-        tokens: Concatenated documents, each ending with EOS; uint16 [n].
+        tokens: Concatenated documents, each ending with EOS; [n].
         documents: The source documents; empty for a source without documents.
         ends: Position after each document's EOS, [documents].
         start: Position of the first document's first token; negative if part of the document is already in the cache.
@@ -104,7 +104,7 @@ class FullShards:
 
 
 class SplitWriter:
-    """Writes one split as shards of `shard_tokens` little-endian uint16 tokens.
+    """Writes one split as shards of `shard_tokens` little-endian tokens.
 
     A full shard is named like `train-00007.bin`. The name of a partial last shard includes its length, as in
     `train-00008-123456.bin`, so extending the cache writes a new file and does not affect readers of the partial shard.
@@ -116,6 +116,7 @@ class SplitWriter:
         start: Existing full shards. The first tokens added must start at their cursor.
         on_full_shard: Called with all full shards after each new shard is synced to disk.
         unknown_id: Id of the tokenizer's `<unk>` token, whose occurrences are counted; None if it has none.
+        dtype: The type in which the tokens are stored.
     """
 
     def __init__(
@@ -127,12 +128,14 @@ class SplitWriter:
         start: FullShards,
         on_full_shard: Callable[[FullShards], None],
         unknown_id: int | None = None,
+        dtype: TokenDtype = UINT16,
     ) -> None:
         self._folder = folder
         self._name = name
         self._shard_tokens = shard_tokens
         self._on_full_shard = on_full_shard
         self._unknown_id = unknown_id
+        self._dtype = dtype.newbyteorder("<")
         self._shard_unknown = 0
         self._full_shards = start
         self._shard: _OpenShard | None = None
@@ -155,7 +158,7 @@ class SplitWriter:
         while num_written < len(batch.tokens):
             shard = self._open_shard()
             length = min(self._shard_tokens - shard.num_tokens, len(batch.tokens) - num_written)
-            shard.write(batch.tokens[num_written : num_written + length])
+            shard.write(batch.tokens[num_written : num_written + length].astype(self._dtype, copy=False))
             if self._unknown_id is not None:
                 self._shard_unknown += int(
                     np.count_nonzero(batch.tokens[num_written : num_written + length] == self._unknown_id)
@@ -220,7 +223,7 @@ class _OpenShard:
             self.file: BinaryIO = path.open("wb")
 
     def write(self, tokens: Tokens) -> None:
-        data = tokens.astype("<u2", copy=False).tobytes()
+        data = tokens.tobytes()
         self._digest.update(data)
         self.num_tokens += len(tokens)
         with translate_write_errors(self.path):

@@ -18,6 +18,7 @@ from llama_c4.data.cache_match import (
     compare_tokenizer,
     has_enough_tokens,
     reject_differences,
+    remove_padding,
 )
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
@@ -44,6 +45,8 @@ from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
 
 SPLITS = ("validation", "train")
 """The splits in order of preparation. The small split comes first, so that errors surface early."""
+_RARE_BYTES = frozenset([*range(0x20), 0x7F, *range(0xF1, 0xF5)]) - set(b"\t\n\r")
+"""Control characters, and the first bytes of the characters from U+40000 on, which are almost all unassigned."""
 
 
 class TextPreparation:
@@ -72,7 +75,8 @@ class TextPreparation:
     def check_existing(self, cache: TokenCache) -> None:
         check_tokenizer_file(cache, self._data)
         source = build_source(self._data, temporary_dir=Path(), legacy=self._legacy)
-        settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
+        vocab_size = remove_padding(self._vocab_size, cache, self._data)
+        settings = build_text_settings(self._data, source, vocab_size=vocab_size)
         differences = compare_settings(cache.manifest, settings | build_row_settings(self._data))
         differences += compare_tokenizer(cache.manifest, self._data, fetch=True)
         if isinstance(source, HubCorpus) and source.folder is not None and not differences:
@@ -96,7 +100,6 @@ class TextPreparation:
                 cast("Any", self._data), revision=self._resolve_commit(self._data.dataset, working_folder, base)
             )
             source = build_source(data, temporary_dir=working_folder.path, legacy=self._legacy)
-            settings = build_text_settings(data, source, vocab_size=self._vocab_size)
         tokenizer, record = self._load_tokenizer(working_folder, base, source)
         with build_encoder(tokenizer, processes=self._count_processes()) as encoder:
             splits = {
@@ -111,9 +114,9 @@ class TextPreparation:
                 ).build(base)
                 for name in SPLITS
             }
-        self._record_provenance(working_folder, source, splits, tokenizer.eos_id)
+        self._record_provenance(working_folder, source, splits, tokenizer)
         return {
-            **settings,
+            **build_text_settings(self._data, source, vocab_size=tokenizer.vocab_size),
             "format": CACHE_FORMAT,
             "version": CACHE_VERSION,
             "eos_id": tokenizer.eos_id,
@@ -153,7 +156,7 @@ class TextPreparation:
         return []
 
     def _record_provenance(
-        self, working_folder: WorkingFolder, source: DocumentSource, splits: dict[str, Any], eos_id: int
+        self, working_folder: WorkingFolder, source: DocumentSource, splits: dict[str, Any], tokenizer: Tokenizer
     ) -> None:
         """Write `provenance.json`: the source files, and the documents that occur in both splits.
 
@@ -161,7 +164,7 @@ class TextPreparation:
             DataError: A new cache exceeds `data.max_duplicates`. An existing cache is exempt, because runs may depend
                 on it.
         """
-        data, overlap = self._data, working_folder.measure_overlap(splits, eos_id)
+        data, overlap = self._data, working_folder.measure_overlap(splits, tokenizer.eos_id, tokenizer.dtype)
         is_new = not (Path(data.cache_dir) / CACHE_TOKENIZER_FILE).exists()
         if is_new and isinstance(data, FilesConfig | HubConfig) and overlap.share > data.max_duplicates:
             working_folder.reset()
@@ -219,11 +222,7 @@ class TextPreparation:
         is_trained = self._data.tokenizer == "train"
         self._display.note("training a tokenizer" if is_trained else f"loading the tokenizer {self._data.tokenizer}")
         tokenizer, origin_fields = load_tokenizer(self._data, source, vocab_size=self._vocab_size)
-        if tokenizer.may_lose_text:
-            self._display.warn(
-                f"data.tokenizer={self._data.tokenizer} does not cover all characters and has no unknown token, so "
-                "some text may be lost. Set data.tokenizer=train to build a lossless tokenizer."
-            )
+        self._report_lost_text(tokenizer)
         if origin_fields["origin"] == "train" and tokenizer.num_unused:
             num_learned = self._vocab_size - tokenizer.num_unused
             self._display.note(
@@ -239,6 +238,23 @@ class TextPreparation:
         }
         working_folder.save_tokenizer(tokenizer.data, record)
         return tokenizer, record
+
+    def _report_lost_text(self, tokenizer: Tokenizer) -> None:
+        """Name what the tokenizer drops from the text. Warn only if ordinary text can be affected."""
+        if not tokenizer.may_lose_text:
+            return
+        missing, setting = tokenizer.missing_bytes, f"data.tokenizer={self._data.tokenizer}"
+        hint = "Set data.tokenizer=train to build a lossless tokenizer."
+        listed = ", ".join(f"0x{byte:02X}" for byte in missing[:16]) + (", …" if len(missing) > 16 else "")
+        if not missing:
+            self._display.warn(
+                f"{setting} has neither byte tokens nor an unknown token, so characters outside its vocabulary are "
+                f"lost. {hint}"
+            )
+        elif _RARE_BYTES.issuperset(missing):
+            self._display.note(f"{setting} drops the bytes {listed}, which ordinary text does not contain")
+        else:
+            self._display.warn(f"{setting} has no token for the bytes {listed}, so they are lost. {hint}")
 
     def _count_processes(self) -> int:
         return self._data.prepare_processes or count_usable_cores()

@@ -12,6 +12,7 @@ import numpy as np
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig
+from llama_c4.config.validation.exclusive_keys import is_evaluation_only
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
@@ -100,6 +101,7 @@ class TextSplitBuilder:
             start=start,
             on_full_shard=lambda shards: self._working_folder.save_full_shards(name, shards),
             unknown_id=tokenizer.unknown_id,
+            dtype=tokenizer.dtype,
         )
         try:
             with closing(self._source.documents(name, read_progress)) as documents:
@@ -115,7 +117,7 @@ class TextSplitBuilder:
         finally:
             writer.abort()
         snapshot = read_progress.snapshot if complete else writer.snapshot
-        if record["documents"] == 0:
+        if record["documents"] == 0 and not (name == "train" and is_evaluation_only(self._data)):
             raise build_empty_split_error(self._data, name)
         if shuffle_limit.first_exceeded_at is not None and shuffle_limit.first_exceeded_at < record["documents"]:
             record["shuffle_bytes"] = shuffle_limit.limit

@@ -19,7 +19,7 @@ from llama_c4.config.schema import (
     TokenFilesConfig,
 )
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
-from llama_c4.data.cache import TOKEN_DTYPE
+from llama_c4.data.cache import format_token_dtype
 from llama_c4.data.sources.c4_files import find_c4_files
 from llama_c4.data.sources.custom import CustomCorpus
 from llama_c4.data.sources.documents import DocumentSource, ReadProgress
@@ -67,11 +67,11 @@ def load_tokenizer(
     Args:
         data: The data config.
         source: The corpus. With `data.tokenizer=train`, its training split is used to train the tokenizer.
-        vocab_size: The model's vocabulary size, which must equal the tokenizer's.
+        vocab_size: The model's vocabulary size, which must be at least the tokenizer's.
     Returns:
         The tokenizer, and its `origin` (`train`, `file` or a repository) and `revision` (a commit).
     Raises:
-        DataError: The tokenizer is unavailable, unsupported, or has a different vocabulary size.
+        DataError: The tokenizer is unavailable, unsupported, or too large for the model.
     """
     origin, revision = resolve_tokenizer_origin(data)
     if origin == "train":
@@ -120,7 +120,7 @@ def build_empty_split_error(data: TextConfig, split: str) -> DataError:
 def build_text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a text cache's tokens, apart from the tokenizer and the files."""
     return {
-        "dtype": TOKEN_DTYPE,
+        "dtype": format_token_dtype(vocab_size),
         "source": source.settings() | _select_optional_settings(data),
         "shuffle": {"documents": data.shuffle_documents, "seed": data.shuffle_seed},
         "shard_tokens": data.shard_tokens,
@@ -149,7 +149,7 @@ def build_row_settings(data: TextConfig | TokenFilesConfig, *, context_length: i
 def build_token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a token-file cache's tokens, apart from the files."""
     return {
-        "dtype": TOKEN_DTYPE,
+        "dtype": format_token_dtype(vocab_size),
         "source": {"kind": data.name, "document_begin": data.document_begin, **_select_optional_settings(data)},
         "shuffle": None,
         "shard_tokens": data.shard_tokens,
@@ -167,7 +167,7 @@ def build_markov_settings(data: MarkovConfig, *, vocab_size: int) -> dict[str, A
         "validation_tokens": data.validation_tokens,
     }
     return {
-        "dtype": TOKEN_DTYPE,
+        "dtype": format_token_dtype(vocab_size),
         "source": source,
         "shuffle": None,
         "shard_tokens": data.shard_tokens,

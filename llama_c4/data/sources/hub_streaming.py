@@ -13,10 +13,10 @@ import re
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, final
 
 from llama_c4.config.errors import DataError
+from llama_c4.config.pretrained.tokenizer_files import download_tokenizer_file
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
 
@@ -229,9 +229,11 @@ def _format_error(name: str, num_rows: int, error: Exception) -> str:
     if "zstd not supported" in cause:
         return f"{name}: its files are compressed with zstd. Run `pip install zstandard`."
     class_names = {kind.__name__ for kind in type(error).__mro__}
-    if not num_rows and class_names & _CONNECTION_ERRORS:
-        return f"{name}: the Hugging Face Hub cannot be reached ({_find_connection_failure(error)}). {_OFFLINE_HINT}"
+    reason = _find_connection_failure(error)
+    if not num_rows and class_names & _CONNECTION_ERRORS and not reason.lower().startswith("client error"):
+        return f"{name}: the Hugging Face Hub cannot be reached ({reason}). {_OFFLINE_HINT}"
     if not num_rows:
+        cause = reason if class_names & _CONNECTION_ERRORS else cause  # the client wraps a 403 or 404 in such an error
         return f"{name} cannot be read from the Hub ({cause}). {_OFFLINE_HINT}"
     return (
         f"{name}: the download failed after row {num_rows} ({cause}). Run the same command to resume from the last "
@@ -267,16 +269,11 @@ def download_tokenizer(repository: str, revision: str | None) -> tuple[bytes, st
     Returns:
         The file's bytes and the resolved commit.
     Raises:
-        DataError: The Hub is unreachable or has no such file.
+        DataError: The Hub has no such file, denies access or cannot be reached.
     """
-    try:
-        with _use_client("huggingface_hub") as huggingface_hub:
-            path = Path(huggingface_hub.hf_hub_download(repository, "tokenizer.json", revision=revision))
-        return path.read_bytes(), path.parent.name
-    except Exception as error:  # the exception types vary between client releases
-        name = f"data.tokenizer={repository} (revision {revision})"
-        if type(error).__name__ == "RevisionNotFoundError":
-            raise DataError(
-                f"{name}: not found. Set data.tokenizer_revision to a commit of this repository."
-            ) from error
-        raise DataError(_format_error(name, 0, error)) from error
+    with _use_client("huggingface_hub"):
+        try:
+            path = download_tokenizer_file(repository, revision)
+        except DataError as error:
+            raise DataError(f"{error} {_OFFLINE_HINT}") from error.__cause__
+    return path.read_bytes(), path.parent.name

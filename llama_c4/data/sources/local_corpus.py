@@ -8,6 +8,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import FilesConfig
+from llama_c4.config.validation.exclusive_keys import is_evaluation_only
 from llama_c4.data.sources.dataset_folder import (
     find_metadata_files,
     read_card_splits,
@@ -58,14 +59,16 @@ class FilesCorpus:
         data, validation = self._data, FileSelection[Path]()
         if data.validation_files is not None:
             validation = self._select("data.validation_files", data.validation_files, held_out=None)
-        selection = self._select("data.files", data.files or "", {path.resolve() for path in validation.validation})
+        selection = FileSelection[Path]()
+        if not is_evaluation_only(data):
+            selection = self._select("data.files", data.files or "", {path.resolve() for path in validation.validation})
         if data.validation_files is not None:
             train = {path.resolve() for path in selection.train}
             selection.skipped |= {
                 path: reason for path, reason in validation.skipped.items() if path.resolve() not in train
             }
             selection.replace_validation(validation.validation)
-        if not selection.train:
+        if not selection.train and not is_evaluation_only(data):
             raise DataError(
                 f"data.files={data.files} has no training split, only validation or test files or other splits. "
                 "Set data.files to the training files or their folder."

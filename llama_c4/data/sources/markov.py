@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import Tokens
+from llama_c4.data.cache import Tokens, get_token_dtype
 
 CHUNK_TOKENS = 1 << 16
 # Seed keys that separate the random streams of the transition table and of the two splits.
@@ -71,7 +71,7 @@ class MarkovChain:
             step_indices = np.searchsorted(self._thresholds, rng.random(CHUNK_TOKENS), side="right")
             positions = (position + np.cumsum(self._steps[step_indices])) % vocab_size
             position = int(positions[-1])
-            yield self._token_at[positions[: num_tokens - start]].astype(np.uint16)
+            yield self._token_at[positions[: num_tokens - start]].astype(get_token_dtype(vocab_size))
 
 
 def _compute_entropy(probabilities: NDArray[np.float64]) -> tuple[float, float]:

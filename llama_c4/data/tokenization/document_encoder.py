@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from tokenizers import normalizers
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import Tokens
+from llama_c4.data.cache import Tokens, get_token_dtype
 from llama_c4.data.sources.utf8 import decode_chunks
 from llama_c4.data.tokenization.text_pieces import (
     MAX_PIECE_LENGTH,
@@ -31,7 +31,7 @@ from llama_c4.data.tokenization.text_pieces import (
     find_boundary_pattern,
     split_at_boundaries,
 )
-from llama_c4.data.tokenization.tokenizer_json import MAX_VOCAB_SIZE, Settings, format_unreadable_error
+from llama_c4.data.tokenization.tokenizer_json import Settings, format_unreadable_error
 from llama_c4.data.tokenization.word_encoder import WordEncoder, WordRule, build_word_rule
 
 AMBIGUOUS_EOS_HINT = "Document boundaries would be ambiguous. Choose another data.eos_token or tokenizer."
@@ -85,6 +85,7 @@ class DocumentEncoder:
 
     def __init__(self, settings: EncoderSettings) -> None:
         self._settings = settings
+        self._dtype = get_token_dtype(settings.vocab_size)
         self._word_encoder: WordEncoder | None = None
         if settings.rule is None or settings.word_tokenizer_json is None:
             _ = self._library  # rejects an invalid tokenizer.json immediately
@@ -94,6 +95,7 @@ class DocumentEncoder:
                 settings.rule,
                 lambda words: self._encode(library, [words], is_pretokenized=True)[0],
                 compose=normalizers.NFC().normalize_str,
+                dtype=self._dtype,
             )
 
     def encode(self, texts: Sequence[bytes]) -> tuple[Tokens, NDArray[np.int64]]:
@@ -102,13 +104,13 @@ class DocumentEncoder:
         Args:
             texts: Documents in UTF-8; an empty document gives a lone EOS.
         Returns:
-            All tokens, uint16 [n], and the position after every document's EOS, [len(texts)].
+            All tokens, [n], and the position after every document's EOS, [len(texts)].
         Raises:
             DataError: An id is outside the vocabulary, or a document contains an EOS.
         """
         short_text_ids = iter(self.encode_texts([text.decode() for text in texts if len(text) <= PIECE_LENGTH]))
         settings, buffer, ends = self._settings, io.BytesIO(), list[int]()
-        eos = np.uint16(settings.eos_id).tobytes()
+        eos = np.array(settings.eos_id, self._dtype).tobytes()
         for text in texts:
             if len(text) <= PIECE_LENGTH:
                 buffer.write(next(short_text_ids))
@@ -116,12 +118,9 @@ class DocumentEncoder:
                 pieces, encode = self._cut_document(text)
                 buffer.writelines(encode([piece])[0] for piece in pieces)
             buffer.write(eos)
-            ends.append(buffer.tell() // 2)
-        tokens = np.frombuffer(buffer.getvalue(), np.uint16)
-        if tokens.size and int(tokens.max()) >= settings.vocab_size:
-            raise DataError(
-                f"data.tokenizer={settings.name} produced id {tokens.max()}, but has {settings.vocab_size} entries"
-            )
+            ends.append(buffer.tell() // self._dtype.itemsize)
+        tokens = np.frombuffer(buffer.getvalue(), self._dtype)
+        self._check_ids(tokens)
         parts = np.array_split(tokens, 1 + len(tokens) // MAX_PIECE_LENGTH)  # bounds the memory of `==` below
         if sum(np.count_nonzero(part == settings.eos_id) for part in parts) != len(texts):
             raise DataError(
@@ -131,7 +130,7 @@ class DocumentEncoder:
         return tokens, np.array(ends, np.int64)
 
     def encode_texts(self, texts: Sequence[str]) -> list[bytes]:
-        """Encode each text as uint16 bytes, without EOS."""
+        """Encode each text as the bytes of its tokens (see `get_token_dtype`), without EOS."""
         word_encoder = self._word_encoder
         if word_encoder is None:
             return self._encode_in_pieces(texts)
@@ -168,7 +167,16 @@ class DocumentEncoder:
         return split_at_boundaries([text], self._settings.boundary, PIECE_LENGTH)
 
     def _encode_with_library(self, texts: Sequence[str]) -> list[bytes]:
-        return [_as_uint16(np.array(ids, np.uint32)).tobytes() for ids in self._encode(self._library, texts)]
+        encoded = (np.array(ids, np.uint32) for ids in self._encode(self._library, texts))
+        return [self._check_ids(ids).astype(self._dtype).tobytes() for ids in encoded]
+
+    def _check_ids(self, tokens: Tokens) -> Tokens:
+        settings = self._settings
+        if tokens.size and int(tokens.max()) >= settings.vocab_size:
+            raise DataError(
+                f"data.tokenizer={settings.name} produced id {tokens.max()}, but has {settings.vocab_size} entries"
+            )
+        return tokens
 
     def _encode(self, library: tokenizers.Tokenizer, texts: Sequence[Any], **options: bool) -> list[list[int]]:
         try:
@@ -208,9 +216,3 @@ def _disable_thread_pool() -> Iterator[None]:
             os.putenv(name, os.environ[name])
         else:
             os.unsetenv(name)
-
-
-def _as_uint16(ids: NDArray[np.uint32]) -> Tokens:
-    if ids.size and int(ids.max()) >= MAX_VOCAB_SIZE:
-        raise DataError(f"the tokenizer produced id {ids.max()}, which uint16 cannot hold")
-    return ids.astype(np.uint16)

@@ -13,16 +13,18 @@ import tokenizers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import CACHE_TOKENIZER_FILE, Tokens
+from llama_c4.config.schema import MAX_VOCAB_SIZE
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, Tokens, get_token_dtype
 from llama_c4.data.tokenization.detokenize import stream_text
 from llama_c4.data.tokenization.document_encoder import AMBIGUOUS_EOS_HINT, DocumentEncoder, EncoderSettings
 from llama_c4.data.tokenization.tokenizer_json import (
-    MAX_VOCAB_SIZE,
     adapt_for_plain_text,
     as_utf8,
     detect_model_type,
     find_unknown_id,
+    list_missing_bytes,
     list_non_special_tokens,
+    list_special_tokens,
     may_lose_text,
     parse,
     read_vocabulary,
@@ -49,16 +51,18 @@ class Tokenizer:
         data: The tokenizer.json in UTF-8 without a byte-order mark.
         fingerprint: Hex SHA-256 of `data`, which distinguishes tokenizers with the same vocabulary size.
         vocab_size: V, the number of tokens, including added tokens.
+        dtype: The type of the encoded tokens.
         eos_id: The id of `eos_token`.
         num_unused: Number of filler entries; see `train_tokenizer`.
         unknown_id: The id of the unknown token; None if there is none.
         may_lose_text: True if characters outside the vocabulary are silently dropped.
+        missing_bytes: The bytes for which a byte-level BPE has no token.
         is_whole: The value of `whole`, or None if it makes no difference for this tokenizer. If True, non-special added
             tokens are matched in text, and the special pieces of a Unigram model are not.
         encoder: Encodes documents in this process.
         encoder_settings: The settings to build the same encoder in another process.
     Raises:
-        DataError: The file is not a tokenizer.json, the EOS token is missing, ids exceed uint16 or V, or encoding is
+        DataError: The file is not a tokenizer.json, the EOS token is missing, ids exceed V, or encoding is
             random (BPE dropout) or ambiguous (text that spells the EOS is encoded as EOS).
     """
 
@@ -70,14 +74,21 @@ class Tokenizer:
         settings = parse(self.data, name)
         vocabulary = read_vocabulary(settings, name)
         self.vocab_size = len(vocabulary)
+        self.dtype = get_token_dtype(self.vocab_size)
         if eos_token not in vocabulary:
+            special = list_special_tokens(settings)
+            listed = (
+                f" Its special tokens are {', '.join(special[:8])}{', …' if special[8:] else '.'}" if special else ""
+            )
             raise DataError(
                 f"data.eos_token={eos_token!r}: not in the vocabulary of {name}. Set it to the end-of-text token."
+                + listed
             )
         self.eos_id = vocabulary[eos_token]
         self.num_unused = sum(entry.startswith(UNUSED_PREFIX) for entry in vocabulary)
         self.unknown_id = find_unknown_id(settings)
         self.may_lose_text = may_lose_text(settings)
+        self.missing_bytes = list_missing_bytes(settings)
         text_settings = adapt_for_plain_text(settings, eos_token=eos_token)
         self.is_whole = (
             whole if detect_model_type(settings) == "Unigram" or list_non_special_tokens(text_settings) else None
@@ -102,7 +113,7 @@ class Tokenizer:
             text.encode()
         except UnicodeEncodeError as error:
             raise DataError(f"{text!r} is not valid text ({error.reason}). Enter it in UTF-8.") from None
-        return np.frombuffer(self.encoder.encode_texts([text])[0], np.uint16).tolist()
+        return np.frombuffer(self.encoder.encode_texts([text])[0], self.dtype).tolist()
 
     def decode(self, tokens: Sequence[int] | Tokens) -> str:
         """Decode token ids, skipping special tokens."""
@@ -113,11 +124,11 @@ class Tokenizer:
         return stream_text(self._library, tokens, prompt)
 
     def check_vocabulary(self, vocab_size: int) -> None:
-        """Raise DataError unless the model's vocabulary size equals the tokenizer's."""
-        if self.vocab_size != vocab_size:
+        """Raise DataError unless the model's vocabulary has room for every token."""
+        if self.vocab_size > vocab_size:
             raise DataError(
                 f"data.tokenizer={self.name} has {self.vocab_size} entries, but model.vocab_size={vocab_size}. "
-                f"Set model.vocab_size={self.vocab_size} or choose another tokenizer."
+                f"Set model.vocab_size={self.vocab_size} or more, or choose another tokenizer."
             )
 
     def check_unknown(self, num_unknown: int, *, tokens: int) -> None:
@@ -130,7 +141,7 @@ class Tokenizer:
 
     def _check_eos_text_stays_text(self) -> None:
         for text in (self.eos_token, f"a{self.eos_token}b", f"a {self.eos_token} b"):
-            if self.eos_id in np.frombuffer(self.encoder.encode_texts([text])[0], np.uint16):
+            if self.eos_id in np.frombuffer(self.encoder.encode_texts([text])[0], self.dtype):
                 raise DataError(f"data.tokenizer={self.name} encodes the text {text!r} as EOS. {AMBIGUOUS_EOS_HINT}")
 
 
@@ -191,7 +202,7 @@ def train_tokenizer(texts: Iterable[str], *, vocab_size: int, eos_token: str) ->
     same texts give byte-identical JSON on any machine.
 
     Raises:
-        DataError: `vocab_size` is too small for the byte alphabet or too large for uint16.
+        DataError: `vocab_size` is too small for the byte alphabet or too large.
     """
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     min_size = len(alphabet) + 1

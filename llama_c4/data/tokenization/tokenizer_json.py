@@ -7,17 +7,18 @@ from collections.abc import Mapping
 from typing import Any
 
 from llama_c4.config.errors import DataError
-
-MAX_VOCAB_SIZE = 1 << 16
-"""Ids are stored as uint16."""
+from llama_c4.config.schema import MAX_VOCAB_SIZE
 
 Settings = Mapping[str, Any]
 """A parsed tokenizer.json."""
 
 # GPT-2's byte-to-character map, without the 13 bytes that never occur in UTF-8. Visible bytes map to themselves, and
 # the other 68 to U+0100 and up.
-_PRINTABLE_BYTES = {*range(33, 127), *range(161, 173), *range(174, 256)} - {0xC0, 0xC1, *range(0xF5, 0x100)}
-BYTE_ALPHABET = {*map(chr, [*_PRINTABLE_BYTES, *range(256, 256 + 68)])}
+_VISIBLE_BYTES = {*range(33, 127), *range(161, 173), *range(174, 256)}
+_BYTE_CHARACTERS = {byte: chr(byte) for byte in _VISIBLE_BYTES - {0xC0, 0xC1, *range(0xF5, 0x100)}} | {
+    byte: chr(256 + index) for index, byte in enumerate(sorted({*range(256)} - _VISIBLE_BYTES))
+}
+BYTE_ALPHABET = {*_BYTE_CHARACTERS.values()}
 
 
 def as_utf8(data: bytes) -> bytes:
@@ -51,7 +52,7 @@ def format_unreadable_error(name: str, reason: object) -> str:
 
 
 def read_vocabulary(settings: Settings, name: str) -> dict[str, int]:
-    """Map each token, including added tokens, to its id. Raises DataError unless ids count from 0 and fit uint16."""
+    """Map each token, including added tokens, to its id. Raises DataError unless ids count from 0."""
     entries = settings["model"]["vocab"]  # Unigram lists [piece, score]
     try:
         pieces = entries if isinstance(entries, dict) else {piece: index for index, (piece, _) in enumerate(entries)}
@@ -62,10 +63,9 @@ def read_vocabulary(settings: Settings, name: str) -> dict[str, int]:
     if not all(isinstance(entry, str) and type(index) is int and index >= 0 for entry, index in pairs):
         raise DataError(format_unreadable_error(name, "its vocabulary does not map tokens to ids"))
     max_id = max(vocabulary.values(), default=-1)
-    if len(vocabulary) > MAX_VOCAB_SIZE or max_id >= MAX_VOCAB_SIZE:
+    if len(vocabulary) > MAX_VOCAB_SIZE:
         raise DataError(
-            f"data.tokenizer={name}: {len(vocabulary)} entries with ids up to {max_id}, but ids are stored as uint16 "
-            f"(at most {MAX_VOCAB_SIZE - 1}). Choose a tokenizer with at most {MAX_VOCAB_SIZE} entries."
+            f"data.tokenizer={name}: {len(vocabulary)} entries. Choose a tokenizer with at most {MAX_VOCAB_SIZE}."
         )
     if max_id >= len(vocabulary):
         raise DataError(
@@ -98,8 +98,23 @@ def may_lose_text(settings: Settings) -> bool:
     if detect_model_type(settings) != "BPE" or model.get("unk_token") is not None:
         return False
     has_bytes = model.get("byte_fallback") and all(f"<0x{byte:02X}>" in model["vocab"] for byte in range(256))
-    is_byte_level = '"ByteLevel"' in json.dumps([settings.get("pre_tokenizer"), settings.get("normalizer")])
-    return not has_bytes and not (is_byte_level and set(model["vocab"]) >= BYTE_ALPHABET)
+    return not has_bytes and not (_is_byte_level(settings) and not list_missing_bytes(settings))
+
+
+def list_missing_bytes(settings: Settings) -> list[int]:
+    """List the bytes of UTF-8 text for which a byte-level BPE has no token. Other tokenizers give an empty list."""
+    if detect_model_type(settings) != "BPE" or not _is_byte_level(settings):
+        return []
+    return sorted(byte for byte, character in _BYTE_CHARACTERS.items() if character not in settings["model"]["vocab"])
+
+
+def _is_byte_level(settings: Settings) -> bool:
+    return '"ByteLevel"' in json.dumps([settings.get("pre_tokenizer"), settings.get("normalizer")])
+
+
+def list_special_tokens(settings: Settings) -> list[str]:
+    """List the special tokens, which are never matched in text."""
+    return [token["content"] for token in _list_added_tokens(settings) if token.get("special")]
 
 
 def list_non_special_tokens(settings: Settings) -> list[dict[str, Any]]:

@@ -24,6 +24,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from llama_c4.data.cache import UINT16, TokenDtype
 from llama_c4.data.tokenization.text_pieces import WHITESPACE, split_at_boundaries
 from llama_c4.data.tokenization.tokenizer_json import (
     BYTE_ALPHABET,
@@ -79,12 +80,18 @@ class WordEncoder:
         rule: Splits texts into words.
         encode_words: Encodes a list of words into their concatenated ids.
         compose: NFC normalization with the library's Unicode tables, which may be newer than Python's.
+        dtype: The type of the encoded tokens.
     """
 
     def __init__(
-        self, rule: WordRule, encode_words: Callable[[list[str]], list[int]], compose: Callable[[str], str]
+        self,
+        rule: WordRule,
+        encode_words: Callable[[list[str]], list[int]],
+        compose: Callable[[str], str],
+        dtype: TokenDtype = UINT16,
     ) -> None:
         self._rule = rule
+        self._dtype = dtype
         self._compose = compose
         self._encode_words = encode_words
         self._word_pattern = re.compile(f"[{rule.space_class}]*[^{rule.space_class}]+|[{rule.space_class}]+")
@@ -107,7 +114,7 @@ class WordEncoder:
         return True
 
     def encode(self, texts: Sequence[str]) -> list[bytes]:
-        """Encode texts that pass `can_encode`, as uint16 bytes in native byte order. An empty text has no ids."""
+        """Encode texts that pass `can_encode`, as token bytes in native byte order. An empty text has no ids."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
             return self.encode_pieces([self._normalize(text) for text in texts])
         return [b"".join(ids for piece in self.pieces([text]) for ids in self.encode_pieces([piece])) for text in texts]
@@ -126,7 +133,7 @@ class WordEncoder:
         return split_at_boundaries(normalized, self._boundary, PIECE_LENGTH)
 
     def encode_pieces(self, pieces: list[str]) -> list[bytes]:
-        """Encode normalized pieces as uint16 bytes."""
+        """Encode normalized pieces as token bytes."""
         words = [self._word_pattern.findall(piece) for piece in pieces]
         uncached = {word for piece_words in words for word in piece_words if word not in self._cache}
         self._cache.pending = self._encode_new_words(list(uncached)) if uncached else {}
@@ -141,8 +148,8 @@ class WordEncoder:
         word_ends = np.cumsum([len(word.encode()) for word in words])
         last_tokens = np.searchsorted(token_ends, word_ends)
         assert np.array_equal(token_ends[last_tokens], word_ends), "a token crosses a word boundary"
-        data = ids.astype(np.uint16).tobytes()
-        ends = (2 * (last_tokens + 1)).tolist()
+        data = ids.astype(self._dtype).tobytes()
+        ends = (self._dtype.itemsize * (last_tokens + 1)).tolist()
         return {word: data[start:end] for word, start, end in zip(words, [0, *ends], ends, strict=False)}
 
 

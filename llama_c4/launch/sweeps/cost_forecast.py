@@ -21,7 +21,7 @@ from llama_c4.config.formatting import format_duration
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import TokenCache, get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.launch.local_gpus import list_visible_gpus
 from llama_c4.metrics import formatting
@@ -258,7 +258,7 @@ def estimate_dynamics_bytes(config: RunConfig) -> int:
     )
     num_stored = num_parameters(config.model) - num_excluded
     vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
-    loss_bytes = 2 * (config.data.fixed_tokens or 0)  # 2 bytes per token of the fixed training set
+    loss_bytes = get_token_dtype(config.model.vocab_size).itemsize * (config.data.fixed_tokens or 0)
     files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
     return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)
 

@@ -1,0 +1,182 @@
+"""Derive the settings that depend on the tokenizer, so that `data.tokenizer` is enough to choose one.
+
+These are the commit, the EOS token, the vocabulary size and the default cache folder. A token cache that was prepared
+with the tokenizer provides them, so training needs neither the network nor the tokenizer's files.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Collection, Iterable
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.config.composition.cache_defaults import read_cache_settings
+from llama_c4.config.composition.hydra_files import LoadedFile
+from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.conf_files import conf_dir, sweeps_dir
+from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.config.pretrained.hub import parse_hub_name
+from llama_c4.config.pretrained.tokenizer_files import (
+    TOKENIZER_JSON,
+    download_tokenizer_file,
+    find_run_tokenizer,
+    read_eos_token,
+    read_tokens,
+)
+from llama_c4.config.validation.exclusive_keys import REVISION_KEY, TOKENIZER_KEY, is_local_tokenizer
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
+
+EOS_KEY, VOCAB_KEY, CACHE_KEY = "data.eos_token", "model.vocab_size", "data.cache_dir"
+_KEYS = {TOKENIZER_KEY, REVISION_KEY, EOS_KEY, VOCAB_KEY, CACHE_KEY}
+_USUAL_EOS_TOKENS = ("<|endoftext|>", "</s>")
+_VOCAB_IN_NAME = "${model.vocab_size}"
+
+
+def list_chosen_keys(config: DictConfig, overridden: Collection[str], files: Iterable[LoadedFile]) -> set[str]:
+    """List the keys that `apply_tokenizer_defaults` must keep: overrides, and the settings in the user's files.
+
+    The revision, EOS token and vocabulary size in a file that names a tokenizer apply only to that tokenizer.
+    """
+    chosen, tokenizer = _KEYS & {*overridden}, read_unresolved(config.data, "tokenizer")
+    for file in files:
+        if not (keys := _KEYS & file.settings.keys()):
+            continue
+        is_built_in = file.path.is_relative_to(conf_dir()) or file.path.is_relative_to(sweeps_dir())
+        if file.settings.get(TOKENIZER_KEY, tokenizer) != tokenizer:
+            keys &= {CACHE_KEY}
+        if is_built_in:
+            keys &= {REVISION_KEY, EOS_KEY} if TOKENIZER_KEY in keys else set()
+        chosen |= keys
+    return chosen
+
+
+def apply_tokenizer_defaults(config: DictConfig, explicit: Collection[str]) -> None:
+    """Fill in the settings that depend on `data.tokenizer`, in place, before interpolations are resolved.
+
+    Args:
+        config: The composed config.
+        explicit: The keys that the user has chosen, which keep their values. Only a branch or tag in
+            `data.tokenizer_revision` is replaced, by its commit.
+    Raises:
+        ConfigError: The tokenizer cannot be downloaded, or its configuration cannot be read.
+    """
+    if TOKENIZER_KEY not in explicit and REVISION_KEY not in explicit:
+        return
+    tokenizer, revision = _select(config, TOKENIZER_KEY), _select(config, REVISION_KEY)
+    if not isinstance(tokenizer, str) or tokenizer in ("", "train") or _select(config, EOS_KEY) is None:
+        return
+    revision = str(revision) if revision is not None and REVISION_KEY in explicit else None
+    try:
+        if is_local_tokenizer(tokenizer) or (revision is None and os.path.isdir(tokenizer)):  # noqa: PTH112 - no errors
+            settings = _derive_from_path(config, tokenizer, explicit) if TOKENIZER_KEY in explicit else {}
+        else:
+            settings = _derive_from_hub(config, tokenizer, revision, explicit)
+    except DataError as error:
+        raise ConfigError(str(error)) from error
+    for key, value in settings.items():
+        if key in (TOKENIZER_KEY, REVISION_KEY) or (key in _KEYS and key not in explicit):
+            # Text from a tokenizer's files must never reach a resolver.
+            escaped = re.sub(r"(\\*)\$\{", r"\1\1\\${", value) if isinstance(value, str) else value
+            OmegaConf.update(config, key, escaped)
+
+
+def _derive_from_path(config: DictConfig, tokenizer: str, explicit: Collection[str]) -> dict[str, Any]:
+    path = Path(os.path.expanduser(tokenizer))  # noqa: PTH111 - Path raises for an unknown user
+    settings: dict[str, Any] = {} if REVISION_KEY in explicit else {REVISION_KEY: None}
+    if (run_tokenizer := find_run_tokenizer(path)) is not None:
+        settings[TOKENIZER_KEY] = str(path := run_tokenizer)
+    elif not is_local_tokenizer(tokenizer):
+        settings[TOKENIZER_KEY] = tokenizer = f"{tokenizer}/"
+    file = path / TOKENIZER_JSON if os.path.isdir(path) else path  # noqa: PTH112 - no errors
+    if read_tokens(file):
+        return settings if _fits(config, file) else settings | _read_from_files(config, file, None, explicit)
+    for folder in sorted(glob.glob(glob.escape(_format_cache_dir(config, "\0")).replace("\0", "[0-9]*"))):  # noqa: PTH207
+        if (cached := read_cache_settings(folder)).get(TOKENIZER_KEY) == str(os.path.expanduser(tokenizer)):  # noqa: PTH111
+            return settings | {key: cached[key] for key in (EOS_KEY, VOCAB_KEY)} | {CACHE_KEY: folder}
+    return settings  # `prepare` reports the missing or invalid file
+
+
+def _derive_from_hub(config: DictConfig, name: str, revision: str | None, explicit: Collection[str]) -> dict[str, Any]:
+    repository, named_revision = parse_hub_name(name) or (name, None)
+    if named_revision is not None and revision not in (None, named_revision):
+        raise DataError(f"data.tokenizer={name} and data.tokenizer_revision={revision} both set the revision.")
+    revision = named_revision or revision
+    is_pinned = re.fullmatch(r"[0-9a-f]{40}", revision or "") is not None
+    if is_pinned and TOKENIZER_KEY not in explicit:
+        return {}
+    tag = None if is_pinned or revision == "main" else revision
+    label = re.sub(r"[^\w.@-]", "--", repository if tag is None else f"{repository}@{tag}")
+    shared_dir, own_dir = str(_select(config, CACHE_KEY)), _format_cache_dir(config, label, append=True)
+    # A cache records only the commit, so a tag is known to match only in the folder that is named for it.
+    folders = [shared_dir] * (tag is None) + [own_dir] * (CACHE_KEY not in explicit)
+    for folder in folders:
+        cached = read_cache_settings(folder)
+        if cached.get(TOKENIZER_KEY) == repository and (not is_pinned or cached[REVISION_KEY] == revision):
+            return cached | {CACHE_KEY: folder}
+    settings = {TOKENIZER_KEY: repository, REVISION_KEY: revision}
+    if is_pinned and EOS_KEY in explicit and VOCAB_KEY in explicit and (CACHE_KEY in explicit or not named_revision):
+        return settings
+    try:
+        file = _download_once(repository, revision)
+    except DataError as error:
+        if not is_pinned or named_revision:
+            raise
+        _warn_once(f"{error} data.eos_token and model.vocab_size were not derived from the tokenizer.")
+        return settings
+    if is_pinned and not named_revision and _fits(config, file):
+        return settings
+    derived = _read_from_files(config, file, repository, explicit)
+    return settings | derived | {REVISION_KEY: file.parent.name, CACHE_KEY: own_dir}
+
+
+def _fits(config: DictConfig, file: Path) -> bool:
+    """Check whether the configured size and EOS token already describe the tokenizer, so that nothing is derived."""
+    tokens = read_tokens(file)
+    return len(tokens) == _select(config, VOCAB_KEY) and _select(config, EOS_KEY) in tokens.values()
+
+
+def _read_from_files(
+    config: DictConfig, file: Path, repository: str | None, explicit: Collection[str]
+) -> dict[str, Any]:
+    """Read the vocabulary size and the EOS token. `prepare` reports an invalid file or an unknown EOS token."""
+    if not (tokens := read_tokens(file)):
+        return {}
+    declared = None if EOS_KEY in explicit else read_eos_token(file, repository)
+    candidates = (_select(config, EOS_KEY), *_USUAL_EOS_TOKENS)
+    eos_token = declared or next((token for token in candidates if token in tokens.values()), candidates[0])
+    return {EOS_KEY: eos_token, VOCAB_KEY: len(tokens)}
+
+
+def _format_cache_dir(config: DictConfig, label: str, *, append: bool = False) -> str:
+    """Resolve `data.cache_dir` with `label` in place of the vocabulary size or else, with `append`, at its end."""
+    template = read_unresolved(config.data, "cache_dir")
+    if _VOCAB_IN_NAME not in str(template):
+        return f"{_select(config, CACHE_KEY)}{f'-{label}' if append else ''}"
+    config.data.cache_dir = template.replace(_VOCAB_IN_NAME, "<label>")
+    try:
+        return str(_select(config, CACHE_KEY)).replace("<label>", label)
+    finally:
+        config.data.cache_dir = template
+
+
+def _select(config: DictConfig, key: str) -> Any:
+    """Resolve a setting. Return None if it cannot be resolved, which validation reports."""
+    return OmegaConf.select(config, key, throw_on_resolution_failure=False)
+
+
+@lru_cache(maxsize=8)  # all jobs of a sweep get the same commit, from one request
+def _download_once(repository: str, revision: str | None) -> Path:
+    return download_tokenizer_file(repository, revision)
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logger.warning(message)

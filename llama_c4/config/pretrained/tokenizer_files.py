@@ -1,0 +1,118 @@
+"""Read the vocabulary and the EOS token of a tokenizer, from a local folder or the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.config.pretrained.hub import HubError, download_file
+from llama_c4.config.yaml_io import read_tree
+
+TOKENIZER_JSON = "tokenizer.json"
+# File → key of the EOS token or its id, in order of precedence.
+_EOS_KEYS = {
+    "tokenizer_config.json": "eos_token",
+    "config.json": "eos_token_id",
+    "special_tokens_map.json": "eos_token",
+}
+_LOCAL_EOS_KEYS = {"manifest.json": "tokenizer.eos_token", "tokenizer_info.json": "eos_token"}  # caches and exports
+
+
+def download_tokenizer_file(repository: str, revision: str | None) -> Path:
+    """Download a repository's tokenizer.json, or find it in the Hub cache. Its folder is named for the commit.
+
+    Raises:
+        DataError: The Hub has no such file (404), denies access (401, 403) or cannot be reached.
+    """
+    if (file := _download(repository, TOKENIZER_JSON, revision)) is not None:
+        return file
+    at_revision = "" if revision is None else f" at data.tokenizer_revision={revision}"
+    raise DataError(
+        f"data.tokenizer={repository}: the Hugging Face Hub has no such repository with a {TOKENIZER_JSON}"
+        f"{at_revision} (HTTP 404). Check the spelling, or give the path of a local file or folder."
+    )
+
+
+def _download(repository: str, filename: str, revision: str | None) -> Path | None:
+    try:
+        return download_file(repository, filename, revision)
+    except HubError as error:
+        raise DataError(f"data.tokenizer={repository}: {error}") from error
+
+
+def find_run_tokenizer(path: Path) -> Path | None:
+    """Find the tokenizer in the token cache of a run, given its folder or a checkpoint. Return None for other paths.
+
+    Raises:
+        DataError: The run's cache has no tokenizer or is not on this machine.
+    """
+    run_dir = path.parent.parent if path.parent.name == "checkpoints" else path
+    if os.path.isfile(path / TOKENIZER_JSON) or not os.path.isfile(run_dir / "config.yaml"):  # noqa: PTH113 - no errors
+        return None
+    with suppress(ConfigError, OSError):
+        cache_dir = str(get_dotted(read_tree(run_dir / "config.yaml"), "data.cache_dir"))
+        for launch_dir in (Path(), *run_dir.absolute().parents):
+            file = launch_dir / cache_dir / TOKENIZER_JSON
+            if "${" not in str(file) and file.is_file():  # stored text must never reach a resolver
+                return file
+    raise DataError(
+        f"data.tokenizer={path}: the token cache of this run is missing or has no {TOKENIZER_JSON}. Set data.tokenizer "
+        "to the folder of that cache, or to the tokenizer's file."
+    )
+
+
+def read_tokens(file: Path) -> dict[int, str]:
+    """Read id → token from a tokenizer.json. A missing or invalid file, which `prepare` reports, gives no tokens."""
+    try:
+        return _read_tokens(file.absolute(), file.stat().st_mtime_ns)
+    except (OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError):
+        return {}
+
+
+@lru_cache(maxsize=2)  # a sweep composes many configs
+def _read_tokens(file: Path, _mtime_ns: int) -> dict[int, str]:
+    settings = json.loads(file.read_bytes())
+    vocab = settings["model"]["vocab"]  # Unigram lists [piece, score]
+    ids = vocab if isinstance(vocab, dict) else {entry[0]: index for index, entry in enumerate(vocab)}
+    ids = ids | {token["content"]: token["id"] for token in settings.get("added_tokens") or ()}
+    return {index: token for token, index in ids.items()}
+
+
+@lru_cache(maxsize=8)
+def _download_once(repository: str, filename: str, commit: str) -> Path | None:
+    return _download(repository, filename, commit)
+
+
+def read_eos_token(file: Path, repository: str | None) -> str | None:
+    """Read the EOS token from the configuration files next to a tokenizer.json. Return None if they name none.
+
+    Args:
+        file: The tokenizer.json.
+        repository: The Hub repository from which `file` was downloaded; None for a local file.
+    Raises:
+        DataError: A configuration file cannot be downloaded or read.
+    """
+    if file.name != TOKENIZER_JSON:  # the files next to it describe another tokenizer
+        return None
+    tokens = read_tokens(file)
+    for name, key in (_EOS_KEYS if repository else _LOCAL_EOS_KEYS | _EOS_KEYS).items():
+        path = _download_once(repository, name, file.parent.name) if repository else file.with_name(name)
+        if path is None or not path.is_file():
+            continue
+        try:
+            content = json.loads(path.read_bytes())
+        except (OSError, ValueError, RecursionError) as error:
+            raise DataError(f"{path} cannot be read as JSON ({error}). Repair it, or set data.eos_token.") from error
+        value: Any = get_dotted(content, key) if isinstance(content, dict) else None
+        value = value[0] if isinstance(value, list) and value else value
+        value = value.get("content") if isinstance(value, dict) else value
+        token = tokens.get(value) if type(value) is int else value
+        if isinstance(token, str):
+            return token
+    return None
