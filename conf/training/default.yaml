@@ -13,6 +13,7 @@ checkpoint_epochs: null
 rescue:
   every_minutes: 10
 extend: false
+share_trunk: true
 stop_after_minutes: null
 init_from: null
 branch_from: null

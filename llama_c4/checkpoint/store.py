@@ -43,7 +43,11 @@ from llama_c4.training_plan import Progress, Update
 
 
 class CheckpointStore:
-    """Saves a run's recovery, epoch and final checkpoints."""
+    """Saves a run's recovery, epoch and final checkpoints.
+
+    Attributes:
+        on_update: Called after every update and its evaluations, to save further checkpoints.
+    """
 
     def __init__(
         self,
@@ -78,6 +82,7 @@ class CheckpointStore:
         Raises:
             ConfigError: A requested checkpoint epoch does not exist.
         """
+        self.on_update: Callable[[Progress], None] = lambda progress: None
         self._dir = run_dir
         self._training = training
         self._checkpoint_epochs = select_checkpoint_epochs(training, num_epochs=num_epochs)
@@ -92,6 +97,7 @@ class CheckpointStore:
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
         """Save an epoch checkpoint if this update ends a selected epoch. Call this after the evaluations."""
+        self.on_update(progress)
         if update.ends_epoch and update.epoch in self._checkpoint_epochs:
             self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
 

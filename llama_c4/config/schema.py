@@ -938,6 +938,9 @@ class TrainingConfig:
     rescue: RescueConfig
     extend: bool = observation()
     """Continue an existing run to a larger token budget. Requires the constant schedule, or wsd before its decay."""
+    share_trunk: bool = observation(before=False, default=False)
+    """With lr_schedule=wsd, keep the last checkpoint before the decay as trunk.pt, and start from the trunk.pt of a
+    shorter run of the same recipe in run.output_dir. The results are the same as from scratch."""
     stop_after_minutes: float | None = observation(gt=0)
     """Time limit in minutes, after which the run saves a recovery checkpoint and stops. null sets no limit."""
     init_from: str | None = observation(min_length=1, before=None, default=None)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from llama_c4.metrics.best_validation import BestTracker
-from llama_c4.metrics.records import Record, build_worker_fields, check_record, to_strict
+from llama_c4.metrics.records import Record, build_worker_fields, check_record, from_line, to_strict
 from llama_c4.metrics.sinks import TRAINING_PHASE, Display, ExternalSink, JsonlSink, Sink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.metrics.window import StepOutcome, Window
@@ -99,6 +99,17 @@ class RunLogger:
         self._has_begun = True
         for display in self._displays:
             display.advance(update, targets)
+
+    def read_records(self) -> str:
+        """Return the text of the journal."""
+        return self._journal.path.read_bytes().decode()
+
+    def replace_records(self, text: str) -> None:
+        """Replace the journal with another run's `read_records`, and sync it to disk. Call before `begin`."""
+        self._journal.rewind(0)
+        for line in text.encode().splitlines():
+            self._journal.write(from_line(line))
+        self._journal.sync()
 
     def backfill(self) -> None:
         """Send earlier records to the external sinks. Call after all record files are truncated to the checkpoint."""

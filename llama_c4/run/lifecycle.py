@@ -37,6 +37,7 @@ from llama_c4.run.hydra.job_logging import ProgressStream
 from llama_c4.run.optimizer_checks import describe_optimizer
 from llama_c4.run.probes import SharedContext, Trainable, build_probes
 from llama_c4.run.samples import write_samples
+from llama_c4.run.shared_trunk import TrunkSharing
 from llama_c4.run.startup_summary import describe_run
 from llama_c4.run.storage import (
     build_checkpoint_header,
@@ -95,6 +96,7 @@ class Run:
         logger: Writes the metric records and messages.
         checkpoint_loader: Loads the checkpoint to resume from.
         store: Saves new checkpoints.
+        trunk: Shares the updates before a WSD decay with runs that have other budgets.
         probes: The measurements, such as validation, that run between updates.
         callbacks: Runs the user's callbacks and auxiliary losses, if there are any.
     """
@@ -168,6 +170,10 @@ class Run:
             log=self.logger.message,
             saving=partial(phase or self.logger.phase, "saving"),
         )
+        self.trunk = TrunkSharing(
+            config, shared, folder.path, header=self._header, components=components, logger=self.logger, engine=engine
+        )
+        self.store.on_update = self.trunk.save_if_due
         self.probes = build_probes(config, shared, engine, folder.path, recorder, self.logger.message)
 
     def execute(self) -> int:
@@ -209,6 +215,8 @@ class Run:
 
     def _restore(self) -> None:
         """Load the latest checkpoint, if any, and broadcast its path to the other ranks."""
+        if (trunk := self.trunk.load()) is not None:
+            self.trunk.adopt(trunk)
         self.checkpoint_loader.load_latest()
         loaded_checkpoint = self.checkpoint_loader.loaded
         self.runtime.ranks.broadcast(ResumePoint(None if loaded_checkpoint is None else loaded_checkpoint.path))
@@ -244,9 +252,10 @@ class Run:
         if self.recorder is not None:
             self.recorder.begin(self.progress, self.logger.message, self.logger.log_external)
         self.logger.backfill()
+        self.trunk.begin(self.progress)
         loaded_checkpoint = self.checkpoint_loader.loaded
-        digests = {} if loaded_checkpoint else {"initial_weights": hash_weights(self.engine)}
-        if loaded_checkpoint is None or loaded_checkpoint.is_extended:
+        digests = dict(self.trunk.lineage) if loaded_checkpoint else {"initial_weights": hash_weights(self.engine)}
+        if loaded_checkpoint is None or loaded_checkpoint.is_extended or self.trunk.lineage:
             digests["blocks"] = self.stream.digest(self.plan.total_blocks)
         self.folder.record_start(
             config_yaml=self._header.config,

@@ -42,6 +42,7 @@ from llama_c4.run.hydra.job import start_job
 from llama_c4.run.lifecycle import Run, translate_oom_error
 from llama_c4.run.memory_fit import apply_settings, check_memory
 from llama_c4.run.probes import SharedContext, build_shared_context
+from llama_c4.run.shared_trunk import predict_start
 from llama_c4.run.storage import claim_run_folder
 from llama_c4.run.train import run_training
 from llama_c4.runtime.seeding import seed_global_generators
@@ -93,10 +94,14 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
         minutes = jobs[0].config.training.stop_after_minutes
         if stop is None:
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
-        for group in _group_by_position(_select_pending(jobs, exit_codes)):
+        pending = _select_pending(jobs, exit_codes)
+        new_jobs = [job for job in pending if not list_checkpoints(run_folder(job.config))]
+        for group in _group_by_position(pending):
+            # A new run that only its WSD trunk separates from the others stays a lane, to keep the pack's rounding.
+            is_split_off = len(new_jobs) > 1 and group[0] in new_jobs
             if stop.requested:
                 exit_codes |= {job.label: stop.exit_code for job in group}
-            elif len(group) == 1:
+            elif len(group) == 1 and not is_split_off:
                 exit_codes[group[0].label] = _train_single(group[0], stop)
             else:
                 exit_codes |= _train_packed(group, stop)
@@ -137,9 +142,13 @@ def _read_exit_code(config: RunConfig, path: Path) -> int | None:
 def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
     """Group the runs that can train together: new runs, and runs with a checkpoint at a common position.
 
+    A new run that can start from the trunk of a shorter WSD run counts as having a checkpoint at the trunk's end.
     A run with only corrupt checkpoints forms its own group, so that it fails with the same error as a standalone run.
     """
     positions = {job.label: set(index_checkpoints(run_folder(job.config))) for job in jobs}
+    for job in jobs:
+        if not list_checkpoints(run_folder(job.config)) and (trunk_end := predict_start(job.config)):
+            positions[job.label] = {trunk_end}
     new_jobs = [job for job in jobs if not positions[job.label]]
     started_jobs = [job for job in jobs if positions[job.label]]
     corrupt_jobs = [job for job in new_jobs if list_checkpoints(run_folder(job.config))]
@@ -295,6 +304,7 @@ class _Pack:
 
     def _restore(self, progress: Progress) -> None:
         """Load all lanes from the latest position at which each has a valid checkpoint, or start from scratch."""
+        self._adopt_trunks()
         positions = [set(index_checkpoints(member.run.folder.path)) for member in self._active]
         common_positions = set.intersection(*positions)
         while common_positions:
@@ -308,6 +318,20 @@ class _Pack:
             raise CheckpointError(f"{names} have no valid checkpoint at a common position; resume the runs separately")
         for member in self._active:
             member.run.begin()
+
+    def _adopt_trunks(self) -> None:
+        """Start the new lanes from the trunks of shorter WSD runs, if all lanes then have a common position."""
+        runs = [member.run for member in self._active]
+        trunks = [run.trunk.load() for run in runs]
+        positions = [
+            {trunk.position} if trunk else set(index_checkpoints(run.folder.path))
+            for run, trunk in zip(runs, trunks, strict=True)
+        ]
+        for run, trunk in zip(runs, trunks, strict=True):
+            if trunk and set.intersection(*positions):
+                run.trunk.adopt(trunk)
+            elif trunk:
+                run.logger.message(f"not starting from the trunk of {trunk.folder}: other runs of the pack have none")
 
     def _remove(
         self, member: _LaneRun, exit_code: int, error: BaseException | None = None, *, quiet: bool = False

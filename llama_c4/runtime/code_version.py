@@ -16,9 +16,10 @@ from llama_c4.config.conf_files import conf_dir
 PACKAGE_DIR = Path(__file__).resolve().parents[1]
 
 
-def compute_source_sha256() -> str:
+def compute_source_sha256(*, include_conf: bool = True) -> str:
     """Hash the paths and contents of the Python modules and of conf/. A checkout and its wheel have the same hash."""
-    files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_dir().rglob("*.yaml")}
+    conf_files = conf_dir().rglob("*.yaml") if include_conf else ()
+    files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_files}
     for path in PACKAGE_DIR.rglob("*.py"):
         relative = path.relative_to(PACKAGE_DIR)
         # conf and sweeps are modules in a checkout but folders in a wheel; skip them so that both hashes are equal.

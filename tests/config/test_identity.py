@@ -42,6 +42,7 @@ OTHER_CHANGES = {
     "data.cache_dir": "x", "data.prefetch": "false", "data.prepare_processes": "2", "data.train_tokens": "5",
     "data.validation_tokens": "5", "data.max_skipped": "0.5",
     "training.micro_batch_size": "1", "training.rescue.every_minutes": "1",
+    "training.share_trunk": "false",
     "training.stop_after_minutes": "1", "evaluation.subset_blocks": "1", "evaluation.subset_seed": "1",
     "evaluation.batch_size": "1", "evaluation.full_at_end": "false", "evaluation.per_worker": "false",
     "evaluation.forward_tolerance": "0.1", "evaluation.sampled_train_tokens": "10240",

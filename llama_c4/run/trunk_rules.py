@@ -1,0 +1,199 @@
+"""Decide which WSD runs can share a trunk, and list the trunks in an output directory. Does not import torch.
+
+The *trunk* of a warmup-stable-decay run is its updates before the decay. They do not depend on the token budget, so a
+run of the same recipe with a larger budget can start from their result.
+
+    trunk.json   the `Trunk` that the run trains, written when it starts
+    trunk.pt     the checkpoint at the end of the trunk, with the metric records up to it
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import math
+from bisect import bisect_right
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from fractions import Fraction
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
+from llama_c4.checkpoint.run_folder import OLD_LABEL
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.identity import diff_settings, select_settings
+from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig, WsdConfig
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
+from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.optim.lr_schedule import max_tokens_for_extension
+from llama_c4.run.code_changes import get_digests, take_run_snapshots
+from llama_c4.run.estimate import build_run_plan
+from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.code_version import compute_source_sha256
+
+TRUNK_FILE, TRUNK_INFO_FILE = "trunk.pt", "trunk.json"
+_FINAL_EVALUATION_KEYS = ("evaluation.full_at_end", "evaluation.samples")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trunk:
+    """The trunk of one run. The field names are JSON keys.
+
+    Attributes:
+        recipe: SHA-256 of the recipe settings other than the budget.
+        update: The last update of the trunk.
+        sequences: The sequences that the trunk trains on.
+        total_targets: The budget of the whole run.
+        settings: The observation settings that determine the metric records.
+        code: `llama_c4` or the key of a `_target_` → digest of its code.
+        machine: The settings that determine the rounding, and the token cache. Empty until the run starts.
+    """
+
+    recipe: str
+    update: int
+    sequences: int
+    total_targets: int
+    settings: Mapping[str, Any]
+    code: Mapping[str, str]
+    machine: Mapping[str, Any] = field(default_factory=dict)
+
+    def precedes(self, other: Trunk) -> bool:
+        """Check whether `other` belongs to a run of the same recipe with a larger budget."""
+        return self.recipe == other.recipe and self.total_targets < other.total_targets
+
+    def to_json(self) -> dict[str, Any]:
+        return dataclasses.asdict(self)
+
+
+def shares_trunks(config: RunConfig) -> bool:
+    """Check whether a run asks for trunk sharing."""
+    return config.training.share_trunk and isinstance(config.lr_schedule, WsdConfig)
+
+
+def find_obstacle(config: RunConfig) -> str | None:
+    """Return the reason why a WSD run can neither keep a trunk nor start from one, or None."""
+    assert isinstance(config.lr_schedule, WsdConfig)
+    obstacles = {
+        "lr_schedule.warmup_fraction makes the warm-up depend on the budget; use lr_schedule.warmup_steps": (
+            config.lr_schedule.warmup_fraction is not None
+        ),
+        "the data order of loader v1 depends on the budget": (
+            config.data.loader == "v1" and config.data.fixed_tokens is None
+        ),
+        "optim.rescaled_from makes the momentum schedule depend on the budget": (
+            getattr(config.optim, "rescaled_from", None) is not None
+        ),
+        "callbacks and auxiliary losses can read the budget and write files": config.callbacks or config.aux_losses,
+        "a trunk does not contain dynamics records": list_measured_dynamics(config.dynamics),
+        "a trunk does not contain the micro-batch records of full-batch training": (
+            isinstance(config.trainer, FullBatchConfig)
+        ),
+        "the run starts from training.init_from or training.branch_from": config.training.source_digest,
+    }
+    reason = next((reason for reason, applies in obstacles.items() if applies), None)
+    return reason or (None if _find_last_update(config) else "the decay begins with the first update")
+
+
+def _find_last_update(config: RunConfig) -> int:
+    """Return the number of the last update that a larger budget would not change, or 0 if there is none."""
+    plan = build_run_plan(config)
+    stable_targets = max_tokens_for_extension(
+        config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=plan.total_targets
+    )
+    # The run's last update is excluded: it may be shortened, and it always ends an epoch and a logging window.
+    last = bisect_right(range(plan.num_updates - 1), stable_targets or 0, key=lambda i: plan.update(i).end_targets)
+    if isinstance(config.topology, PackedConfig) and (adaptive := config.topology.adaptive_consensus) and adaptive.p:
+        return min(last, math.ceil(Fraction(str(adaptive.start_frac)) * plan.num_updates))
+    return last
+
+
+def describe_trunk(config: RunConfig) -> Trunk | None:
+    """Describe a run's trunk, or return None if the run does not share trunks."""
+    if not shares_trunks(config) or find_obstacle(config):
+        return None
+    plan, update = build_run_plan(config), _find_last_update(config)
+    recipe = {k: v for k, v in select_settings(config, "recipe").items() if k not in EXCLUSIVE_KEYS["the budget"]}
+    return Trunk(
+        recipe=hashlib.sha256(json.dumps(recipe, sort_keys=True).encode()).hexdigest(),
+        update=update,
+        sequences=plan.update(update - 1).end_block,
+        total_targets=plan.total_targets,
+        settings={
+            key: value
+            for key, value in select_settings(config, "observation").items()
+            if key.startswith(("evaluation.", "logging.log_every")) and key not in _FINAL_EVALUATION_KEYS
+        },
+        code={"llama_c4": _hash_package(), **get_digests(take_run_snapshots(config))},
+    )
+
+
+@cache
+def _hash_package() -> str:
+    """Hash the package's modules. The settings in conf/ are left out, because the recipe covers them."""
+    return compute_source_sha256(include_conf=False)[:12]
+
+
+def keeps_trunk(config: RunConfig) -> bool:
+    """Check whether a run saves trunk.pt."""
+    return shares_trunks(config) and config.training.checkpoint_policy != "none" and not find_obstacle(config)
+
+
+def find_mismatch(source: Trunk, own: Trunk, config: RunConfig) -> str | None:
+    """Return the reason why starting from `source` would change a run's results or records, or None.
+
+    Args:
+        own: The run's own trunk. Only the keys that its `machine` has are compared.
+        config: The run's config.
+    """
+    machine = {key: source.machine.get(key) for key in own.machine}
+    if changes := diff_settings({**source.settings, **machine}, {**own.settings, **own.machine}):
+        return f"it has other settings ({', '.join(changes.values())})"
+    if config.run.code_change != "accept" and (changed := diff_settings(source.code, own.code)):
+        return (
+            f"the code of {', '.join(changed)} has changed; add run.code_change=accept if the edit does not affect the "
+            "results"
+        )
+    return None
+
+
+def find_skipped_checkpoint(source: Trunk, config: RunConfig) -> str | None:
+    """Describe an epoch checkpoint that a run would lack if it started from `source`, or return None."""
+    plan = build_run_plan(config)
+    epochs = select_checkpoint_epochs(config.training, num_epochs=plan.num_epochs)
+    if epochs and plan.boundaries[epochs[0] - 1] <= source.sequences:
+        return f"training.checkpoint_policy asks for a checkpoint of epoch {epochs[0]}, which is part of the trunk"
+    return None
+
+
+def parse_trunk(value: object) -> Trunk | None:
+    """Convert JSON values to a trunk, or return None if they are invalid."""
+    try:
+        return _build_adapter().validate_python(value)
+    except ValidationError:
+        return None
+
+
+@cache
+def _build_adapter() -> TypeAdapter[Trunk]:
+    return TypeAdapter(Trunk)
+
+
+def read_trunk(folder: Path) -> Trunk | None:
+    """Read a run's trunk.json, or return None if it is missing or corrupt."""
+    try:
+        return parse_trunk(read_json(folder / TRUNK_INFO_FILE))
+    except CheckpointError:
+        return None
+
+
+def list_trunks(output_dir: Path) -> dict[Path, Trunk]:
+    """Map the run folders in a directory to their trunks, longest trunk first, without the runs that were restarted."""
+    folders = sorted(path.parent for path in output_dir.glob(f"*/{TRUNK_INFO_FILE}"))
+    current = (folder for folder in folders if not folder.suffix.startswith(f".{OLD_LABEL}-"))
+    trunks = [(folder, trunk) for folder in current if (trunk := read_trunk(folder))]
+    return dict(sorted(trunks, key=lambda entry: -entry[1].update))
