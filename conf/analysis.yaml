@@ -3,6 +3,7 @@ measures: [curvature]
 seed: 0
 batch_size: null
 probe_sequences: 64
+context_length: null
 probe_set: null
 eigenvalues: 3
 tolerance: 0.001

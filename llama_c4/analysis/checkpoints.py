@@ -15,10 +15,14 @@ from llama_c4.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
 from llama_c4.checkpoint.format import CorruptCheckpointError, read_index, verify_checkpoint
 from llama_c4.checkpoint.header import Position
 from llama_c4.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_folder, list_checkpoints
-from llama_c4.checkpoint.weights import StoredWeights
+from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TopologyConfig
 from llama_c4.config.workers import check_model_selection
+from llama_c4.run.pretrained import has_only_weights
+
+STANDALONE_RESULTS = Path("outputs", "analyses")
+"""Holds the results for weights without a checkpoint, whose own folder may be an export or the Hub cache."""
 
 
 def find_checkpoints(path: Path, at: UpdateSelection) -> tuple[list[Path], list[str]]:
@@ -35,10 +39,12 @@ def find_checkpoints(path: Path, at: UpdateSelection) -> tuple[list[Path], list[
         CheckpointError: A requested update has no intact checkpoint. The message lists the available updates.
         ConfigError: `at` is given for a single checkpoint.
     """
-    if at is None or not path.exists():  # the loader reports a missing path
+    if at is None:
         return [path], []
-    if path.is_file() or (path / STATE_FILE).is_file():
+    if path.is_file() or (path / STATE_FILE).is_file() or has_only_weights(path):
         raise ConfigError(f"--at applies only to a run folder, but {path} is a single checkpoint. Remove --at.")
+    if not path.exists():  # the loader reports a missing path
+        return [path], []
     by_update: dict[int, Path] = {}
     errors: list[str] = []
     for file in list_checkpoints(path):
@@ -69,7 +75,7 @@ class AnalyzedWeights:
 
     Attributes:
         name: `model`, `mean` or a worker name such as `worker_002`.
-        update: Number of completed updates.
+        update: Number of completed updates; 0 if it is unknown.
         weights: Tensors by name, on the CPU.
         workers: In simulated decentralized training, the weights of each worker (model replica). Empty unless `weights`
             is the workers' mean.
@@ -88,13 +94,18 @@ class AnalyzedWeights:
         digest = hashlib.sha256()
         for weights in (self.weights, *self.workers):
             for name in sorted(weights):
-                digest.update(f"{name} {tuple(weights[name].shape)} {weights[name].dtype}".encode())
-                digest.update(weights[name].contiguous().view(-1).view(torch.uint8).numpy().data)
+                tensor = weights[name]
+                digest.update(f"{name} {tuple(tensor.shape)} {tensor.dtype}".encode())
+                digest.update(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
         return digest.hexdigest()
 
 
-def select_weights(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> AnalyzedWeights:
+def select_weights(stored: Weights, topology: TopologyConfig, worker: int | None) -> AnalyzedWeights:
     """Select a checkpoint's model, or for decentralized training the workers' mean or one worker."""
+    if not isinstance(stored, StoredWeights):
+        source = stored.path.absolute().parent if stored.path.is_file() else stored.path.absolute()
+        folder = STANDALONE_RESULTS / source.name
+        return AnalyzedWeights(name="model", update=0, weights=stored.select(worker), workers=[], folder=folder)
     check_model_selection(topology, worker, source=stored.path)
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"

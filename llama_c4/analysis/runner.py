@@ -7,10 +7,11 @@ along the next update (a line probe). Curvature and line probes are measured on 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -22,12 +23,12 @@ from llama_c4.analysis.line_probe import LineStudy
 from llama_c4.analysis.measurement import Study, run_study
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
-from llama_c4.analysis.stability_threshold import build_threshold
+from llama_c4.analysis.stability_threshold import Threshold, build_threshold
 from llama_c4.checkpoint.paths import find_run_folder
 from llama_c4.checkpoint.rebuild_weights import read_next_update
-from llama_c4.checkpoint.weights import StoredWeights, load_optimizer, load_weights
-from llama_c4.config.compose import parse_config
-from llama_c4.config.errors import CheckpointError, DataError
+from llama_c4.checkpoint.weights import StoredWeights, Weights, load_optimizer, load_weights
+from llama_c4.config.compose import parse_config, to_yaml
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
@@ -38,8 +39,10 @@ from llama_c4.dynamics.probe_sets import spread_set
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.run.build import build_run_model, open_trained_cache
+from llama_c4.run.build import build_run_model
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.inference import LoadedRun, read_model
+from llama_c4.run.pretrained import DEFAULT_SEQUENCE_LENGTH, has_only_weights
 from llama_c4.run.stored_model import resolve_stored_model
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
@@ -62,7 +65,7 @@ def run_analysis(
     Several processes running the same command share the work. The last to finish prints the complete results.
 
     Args:
-        path: A run folder, an epoch checkpoint or a checkpoint file.
+        path: A run folder, an epoch checkpoint, a checkpoint file, an export or a Hugging Face model.
         settings: The `analysis.*` settings.
         overrides: Overrides of runtime.*, data.cache_dir and dynamics.hessian.
         at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
@@ -146,12 +149,15 @@ def open_analysis(
     Raises:
         UserError: See `run_analysis`.
     """
-    stored = load_weights(path, training=True)  # the optimizer state and the stored updates refer to these weights
-    _warn_skipped(stored.skipped_errors)
-    header = stored.header
-    config = parse_config(header.config, overrides, source=stored.path)  # validate before local overrides mask errors
-    if local_overrides:
-        config = parse_config(header.config, [*overrides, *local_overrides], source=stored.path)
+    stored: Weights
+    if has_only_weights(path):
+        stored, config = read_model(path, overrides)
+    else:
+        stored = load_weights(path, training=True)  # the optimizer state and the stored updates refer to these weights
+        _warn_skipped(stored.skipped_errors)
+        config = parse_config(stored.header.config, overrides, source=stored.path)
+    if local_overrides:  # applied last, so that they cannot mask invalid overrides
+        config = parse_config(to_yaml(config), local_overrides, source=stored.path)
     analyzed = select_weights(stored, config.topology, worker)
     training_runtime = build_runtime(config.runtime)
     # Second derivatives in bfloat16 are too inaccurate, so curvature is measured on the float32 loss.
@@ -159,14 +165,16 @@ def open_analysis(
         training_runtime,
         precision="float32" if training_runtime.precision == "bfloat16" else training_runtime.precision,
     )
-    cache = open_trained_cache(config, header.cache_identity, checkpoint=stored.path)
     model_config = resolve_stored_model(config, stored.path, overrides, trust_code=trust_code)
-    model = build_run_model(model_config, training_runtime)  # a selected attention kernel may require bfloat16
-    model.eval().load_state_dict(dict(analyzed.weights))
-    inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker)
+    model = build_run_model(model_config, training_runtime, initialize=False)  # a kernel may require bfloat16
+    run = LoadedRun(stored, config, training_runtime, model)
+    _check_settings(settings, run)
+    cache, checkpoint = run.cache, run.state
+    run.take(worker)
+    inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker, run.is_foreign)
 
     def check_loss() -> str | None:
-        run_dir = find_run_folder(stored.path)
+        run_dir = None if checkpoint is None else find_run_folder(stored.path)
         message = run_dir and check_recorded_loss(run_dir, analyzed.update, config, cache, model, training_runtime)
         return f"  {message}" if message else None
 
@@ -176,20 +184,41 @@ def open_analysis(
         hessian=config.dynamics.hessian,
         studies=[study for measure in settings.measures for study in STUDY_BUILDERS[measure](inputs)],
         metadata={
-            "state": stored.path.name,
-            "update": analyzed.update,
-            "targets": stored.position.sequences * config.model.context_length,
+            "state": str(stored.path) if checkpoint is None else stored.path.name,
+            "update": checkpoint and analyzed.update,
+            "targets": checkpoint and checkpoint.position.sequences * config.model.context_length,
             "model": analyzed.name,
             "weights": analyzed.digest,
-            "recipe_identity": header.recipe_identity,
-            "cache_identity": header.cache_identity,
+            "recipe_identity": checkpoint and checkpoint.header.recipe_identity,
+            "cache_identity": checkpoint.header.cache_identity if checkpoint else cache.identity,
+            **({} if checkpoint else {"architecture": asdict(cast("Any", config.model))}),
             "dtype": runtime.precision,
             **({} if config.dynamics.hessian == "exact" else {"hessian": config.dynamics.hessian}),
         },
         folder=analyzed.folder,
-        heading=f"{stored.path} ({stored.position}, {analyzed.name.replace('_', ' ')})",
+        heading=f"{stored.path} ({checkpoint.position if checkpoint else 'weights only'}, {analyzed.name.replace('_', ' ')})",
         check_recorded_loss=check_loss,
     )
+
+
+def _check_settings(settings: AnalysisConfig, run: LoadedRun) -> None:
+    """Raise ConfigError for settings that the model cannot serve."""
+    length, limit = settings.context_length, run.config.model.context_length
+    if length is not None and length > limit:
+        raise ConfigError(f"analysis.context_length={length}: {run.path} supports at most {limit} tokens. Lower it.")
+    if length is not None and (settings.probe_set is not None or set(settings.measures) == {"alignment"}):
+        raise ConfigError(
+            f"analysis.context_length={length}: has no effect with analysis.probe_set or on alignment. Remove it."
+        )
+    for measure, is_unavailable, need in (
+        ("alignment", run.is_foreign, "the batches that the model was trained on"),
+        ("line", run.state is None, "the update that followed a checkpoint"),
+    ):
+        if is_unavailable and measure in settings.measures:
+            raise ConfigError(
+                f"analysis.measures={measure}: needs {need}, but {run.path} has only weights. Use "
+                "analysis.measures=[curvature]."
+            )
 
 
 @dataclass(frozen=True, eq=False)
@@ -200,18 +229,21 @@ class _StudyInputs:
     config: RunConfig
     cache: TokenCache
     runtime: Runtime
-    stored: StoredWeights
+    stored: Weights
     analyzed: AnalyzedWeights
     model: LanguageModel
     worker: int | None
+    is_foreign: bool
 
 
 def _build_curvature_studies(inputs: _StudyInputs) -> list[Study]:
     probe_set = _build_probe_set(inputs)
-    optimizer_state = load_optimizer(inputs.stored, inputs.worker)
-    threshold = build_threshold(
-        inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
-    )
+    threshold = Threshold(math.nan, has_single_lr=False)  # without a checkpoint, the learning rate is unknown
+    if isinstance(inputs.stored, StoredWeights):
+        optimizer_state = load_optimizer(inputs.stored, inputs.worker)
+        threshold = build_threshold(
+            inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
+        )
     hessian = HVP_BACKENDS[inputs.config.dynamics.hessian]
     return [CurvatureStudy(inputs.model, probe_set, threshold, inputs.settings, _build_progress(), hessian=hessian)]
 
@@ -244,18 +276,31 @@ def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
     if inputs.settings.probe_set is not None:
         return _load_saved_probe_set(inputs, inputs.settings.probe_set)
     config, settings, cache = inputs.config, inputs.settings, inputs.cache
-    context_length = config.model.context_length
-    num_trained = min(build_run_plan(config).total_blocks, cache.train.num_blocks(context_length))
-    if config.data.fixed_tokens is not None:
-        num_trained = config.data.fixed_tokens // context_length
+    trained_length = config.model.context_length
+    if inputs.is_foreign:
+        context_length = settings.context_length or min(trained_length, DEFAULT_SEQUENCE_LENGTH)
+        num_trained = cache.train.num_blocks(context_length)
+    else:
+        context_length = settings.context_length or trained_length
+        num_trained = min(build_run_plan(config).total_blocks, cache.train.num_blocks(trained_length))
+        if config.data.fixed_tokens is not None:
+            num_trained = config.data.fixed_tokens // trained_length
+        num_trained = min(num_trained * trained_length // context_length, cache.train.num_blocks(context_length))
+    if num_trained < 2 and inputs.is_foreign:
+        raise DataError(
+            f"{cache.path} has {cache.train.num_tokens} training tokens, fewer than two sequences of {context_length}. "
+            "Prepare more, or lower analysis.context_length."
+        )
     num_sequences = min(settings.probe_sequences, num_trained)
     if num_sequences < settings.probe_sequences:
-        logger.info(f"the run was trained on only {num_trained} sequences; using all of them as the probe set")
+        holder = f"{cache.path} has" if inputs.is_foreign else "the run was trained on"
+        logger.info(f"{holder} only {num_trained} sequences; using all of them as the probe set")
+    batch_size = settings.batch_size or (1 if inputs.is_foreign else num_sequences)
     return spread_set(
         cache.train,
         num_blocks=num_trained,
         wanted=num_sequences,
-        batch_size=min(settings.batch_size or num_sequences, max(1, num_sequences // MIN_PROBE_BATCHES)),
+        batch_size=min(batch_size, max(1, num_sequences // MIN_PROBE_BATCHES)),
         context_length=context_length,
         device=inputs.runtime.device,
     )

@@ -26,13 +26,17 @@ class AnalysisConfig:
     """Seed for random directions and batch sampling."""
     batch_size: int | None = observation(gt=0)
     """Maximum number of sequences differentiated at once, which determines memory use. null uses one eighth of the
-    probe set, or training.micro_batch_size for alignment.
+    probe set (one sequence for a Hugging Face model), or training.micro_batch_size for alignment.
     """
     probe_sequences: int = observation(ge=2)
     """Curvature and line: number of sequences in the probe set, evenly spaced over the run's training data."""
+    context_length: int | None = observation(gt=0, default=None)
+    """Curvature and line: length of the probe set's sequences. null uses model.context_length, or at most 1024 for a
+    Hugging Face model.
+    """
     probe_set: str | None = observation()
-    """Curvature and line: probe set file to use, with its stored batching, instead of probe_sequences and batch_size.
-    Runs that record dynamics save such a file.
+    """Curvature and line: probe set file to use, with its stored batching, instead of probe_sequences,
+    context_length and batch_size. Runs that record dynamics save such a file.
     """
     eigenvalues: int = observation(gt=0)
     """Curvature: number of eigenvalues at each end of the spectrum."""

@@ -34,10 +34,10 @@ def plain_torch(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
 
 
 def transformers(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
-    """Load `transformers.LlamaForCausalLM`."""
-    from transformers import LlamaForCausalLM
+    """Load the transformers model, with float32 weights like ours."""
+    from transformers import AutoModelForCausalLM
 
-    model: Any = LlamaForCausalLM.from_pretrained(weights).train()
+    model: Any = AutoModelForCausalLM.from_pretrained(weights, dtype="float32").train()
     return model, lambda tokens, targets: model(input_ids=tokens, labels=tokens, shift_labels=targets).loss
 
 

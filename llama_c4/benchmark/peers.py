@@ -6,6 +6,7 @@ confirms that all candidates did the same work.
 
     python -m llama_c4.benchmark.peers --model 20m --precision float32
     python -m llama_c4.benchmark.peers --evaluation --candidates llama_c4 "plain torch" transformers litgpt
+    python -m llama_c4.benchmark.peers --pretrained HuggingFaceTB/SmolLM2-135M
 
 Candidates marked "same levers" get the same performance settings as llama_c4: an allocator that keeps freed pages, the
 kernels selected by --mkl, and torch's fused AdamW. Libraries that are not installed are reported as missing. Install
@@ -23,20 +24,22 @@ import argparse
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any, final
+from typing import Any, cast, final
 
 import torch
 
 from llama_c4.benchmark import peer_models
 from llama_c4.config.architecture import require_llama
+from llama_c4.config.errors import UserError
+from llama_c4.config.pretrained.source import PretrainedModel, find_pretrained
 from llama_c4.config.schema import AdamWConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
-from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.profiling.cli import build_benchmark_parser, build_overrides, format_ratio, print_report
 from llama_c4.profiling.interleave import Result, Turns, run_interleaved_after, summarize_updates, time_updates
 from llama_c4.profiling.workload import compose_cpu_config, random_batch, set_up_cpu_run
 
@@ -81,14 +84,25 @@ Step = Callable[[Batch], float]
 def _sample_batches(options: argparse.Namespace) -> Iterator[Batch]:
     """Sample the random batches, which are identical for all candidates."""
     model, rng = compose_cpu_config(options).model, torch.Generator().manual_seed(0)
+    if options.pretrained:
+        model = replace(cast("Any", model), vocab_size=_find_model(options).settings["vocab_size"])
     return (random_batch(model, options.micro_batch_size, rng) for _ in range(options.warmup + options.rounds))
 
 
+def _find_model(options: argparse.Namespace) -> PretrainedModel:
+    if (pretrained := find_pretrained(options.pretrained)) is None:
+        raise UserError(f"--pretrained {options.pretrained}: expected a Hub name or a transformers folder")
+    return pretrained
+
+
 def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
-    """Write the initial weights in the Hugging Face format."""
+    """Write the initial weights in the Hugging Face format, or link to the pretrained model."""
     from llama_c4.checkpoint.huggingface import export_hugging_face
     from llama_c4.run.build import build_run_model
 
+    if options.pretrained:
+        weights.symlink_to(_find_model(options).find_weight_files()[0].parent.absolute())
+        return {}
     config, runtime = set_up_cpu_run(options)
     export_hugging_face(
         build_run_model(config, runtime).state_dict(), require_llama(config.model, "transformers"), weights
@@ -116,13 +130,20 @@ def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
     from llama_c4.model.compiled import compile_loss
     from llama_c4.run.build import build_engine, build_run_model
     from llama_c4.run.estimate import build_run_plan
+    from llama_c4.run.inference import open_run
     from llama_c4.runtime.torch_modes import preserve_state
 
     batch_tokens = options.micro_batch_size * compose_cpu_config(options).model.context_length  # no accumulation
     overrides = [f"training.batch_tokens={batch_tokens}", f"runtime.compile={str(peer.is_compiled).lower()}"]
     config, runtime = set_up_cpu_run(options, *overrides)
     if options.evaluation:
-        model, shape = build_run_model(config, runtime), (options.micro_batch_size, config.model.context_length)
+        shape = (options.micro_batch_size, config.model.context_length)
+        if options.pretrained:  # as `llama-c4 evaluate` loads it
+            settings = [o for o in (*build_overrides(options), *overrides) if o.startswith("runtime.")]
+            run = open_run(Path(options.pretrained), ["runtime.device=cpu", *settings])
+            model, runtime = run.take(None), run.runtime
+        else:
+            model = build_run_model(config, runtime)
         loss_fn = compile_loss(model, shape=shape, mode=runtime.compile_mode)
 
         def evaluate(batch: Batch) -> float:
@@ -248,8 +269,17 @@ def main(args: Sequence[str] | None = None) -> None:
     parser.add_argument("--context-length", type=int, metavar="N", help="default: the model preset's value")
     parser.add_argument("--evaluation", action="store_true", help="measure only the forward pass and loss")
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(DEFAULT_CANDIDATES))
+    help_text = "evaluate this Hub model or transformers folder, against transformers only; implies --evaluation"
+    parser.add_argument("--pretrained", metavar="NAME", help=help_text)
     options = parser.parse_args(args)
+    options.evaluation |= options.pretrained is not None
     names = [name for name in options.candidates if name != HF_TRAINER_NAME or not options.evaluation]
+    if options.pretrained:
+        names = [name for name in names if PEERS[name].model in (None, "transformers")]
+        try:
+            options.pretrained = _find_model(options).name  # pins the commit
+        except UserError as error:
+            parser.error(str(error))
     with tempfile.TemporaryDirectory() as folder:
         weights = Path(folder) / "weights"
         candidates = {name: partial(_measure, name, options, weights) for name in dict.fromkeys(["llama_c4", *names])}

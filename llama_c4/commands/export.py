@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser, Namespace
+import json
+from argparse import ArgumentParser, BooleanOptionalAction, Namespace
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import WORKER_HELP, Command, add_checkpoint_argument, resolve_checkpoint
 from llama_c4.config.architecture import get_document_token, require_llama
-from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
+if TYPE_CHECKING:
+    from llama_c4.checkpoint.weights import Weights
+    from llama_c4.config.pretrained.source import PretrainedModel
+    from llama_c4.config.schema import RunConfig
+    from llama_c4.data.tokenization.tokenizer import Tokenizer
+
 logger = get_logger(__name__)
+
+FOREIGN_TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -24,7 +34,11 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="FOLDER",
         help="new folder to write to, or an existing dataset export to add a run to",
     )
-    parser.add_argument("--tokenizer", action="store_true", help="also export the tokenizer")
+    parser.add_argument(
+        "--tokenizer",
+        action=BooleanOptionalAction,
+        help="require or omit the tokenizer; default: include it in the transformers format if it is available",
+    )
     parser.add_argument(
         "--update",
         type=int,
@@ -50,8 +64,9 @@ def run(args: Namespace) -> int:
         raise ConfigError(
             f"{', '.join(unused)}: has no effect with --as dataset, which exports the whole run. Remove it."
         )
-    if args.tokenizer:
-        raise ConfigError("--tokenizer: --as dataset includes a run's tokenizer automatically. Remove the option.")
+    if args.tokenizer is not None:
+        flag = "--tokenizer" if args.tokenizer else "--no-tokenizer"
+        raise ConfigError(f"{flag}: --as dataset includes a run's tokenizer automatically. Remove the option.")
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
         from llama_c4.run.published.export_study import export_study_dataset
 
@@ -63,15 +78,21 @@ def run(args: Namespace) -> int:
 
 
 def _export_weights(
-    path: Path, destination: Path, file_format: str | None, *, tokenizer: bool, worker: int | None, update: int | None
+    path: Path,
+    destination: Path,
+    file_format: str | None,
+    *,
+    tokenizer: bool | None,
+    worker: int | None,
+    update: int | None,
 ) -> int:
     """Write model.safetensors, the configuration and optionally the tokenizer, and return the exit code.
 
     Args:
-        path: A run folder or checkpoint.
+        path: Anything that `llama_c4.load` accepts.
         destination: The folder to create.
         file_format: `transformers` or `safetensors`. None selects `transformers` for a Llama, else `safetensors`.
-        tokenizer: Also export the tokenizer.
+        tokenizer: Require or omit the tokenizer. None includes it in the transformers format if it is available.
         worker: The model replica to export from a simulated decentralized run. None exports the replicas' mean.
         update: Reconstruct the weights after this optimizer step from a checkpoint and the saved weight changes. None
             exports the checkpoint's weights.
@@ -93,48 +114,59 @@ def _export_weights(
         from llama_c4.checkpoint.paths import CONFIG_FILE, find_run_folder
         from llama_c4.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.checkpoint.weights import load_weights
-        from llama_c4.config.compose import parse_config
+        from llama_c4.config.compose import parse_config, to_yaml
         from llama_c4.config.schema import LlamaConfig, MarkovConfig
         from llama_c4.config.workers import check_model_selection
+        from llama_c4.run.inference import read_model
         from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
+        from llama_c4.run.pretrained import PretrainedWeights, has_only_weights
         from llama_c4.runtime.user_code.record import read_code_files
 
-    if update is None:
-        checkpoint = load_weights(path)
+    if has_only_weights(path):
+        if update is not None:
+            raise ConfigError(f"--update {update}: applies only to a run, but {path} has only weights. Remove it.")
+        checkpoint, config = read_model(path)
+        run_config, position = to_yaml(config), "weights only"
     else:
-        rebuilt = rebuild_weights(path, update)
-        checkpoint = replace(rebuilt.base, weights=rebuilt.weights)
-    for error in checkpoint.skipped_errors:
-        logger.warning(f"skipped a checkpoint: {error}")
-    config = parse_config(checkpoint.header.config, source=checkpoint.path)
-    check_model_selection(config.topology, worker, source=checkpoint.path)
+        if update is None:
+            checkpoint = load_weights(path)
+        else:
+            rebuilt = rebuild_weights(path, update)
+            checkpoint = replace(rebuilt.base, weights=rebuilt.weights)
+        for error in checkpoint.skipped_errors:
+            logger.warning(f"skipped a checkpoint: {error}")
+        run_config, position = checkpoint.header.config, str(checkpoint.position)
+        config = parse_config(run_config, source=checkpoint.path)
+        check_model_selection(config.topology, worker, source=checkpoint.path)
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
-    saved_tokenizer = find_tokenizer(config, checkpoint) if tokenizer else None
+    weights = checkpoint.select(worker)
     file_format = file_format or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
-    if file_format == "safetensors":
-        files = {CONFIG_FILE: checkpoint.header.config.encode()} | (
-            serialize_tokenizer(saved_tokenizer) if saved_tokenizer else {}
-        )
+    if isinstance(checkpoint, PretrainedWeights) and checkpoint.is_foreign:
+        if file_format == "safetensors":
+            raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
+        files = _read_foreign_files(checkpoint.pretrained, tokenizer=tokenizer)
+        export_hugging_face(dict(weights), require_llama(config.model, file_format), destination, files=files)
+    elif file_format == "safetensors":
+        files = {CONFIG_FILE: run_config.encode()}
+        files |= serialize_tokenizer(find_tokenizer(config, checkpoint)) if tokenizer else {}
         files |= read_code_files(find_run_folder(checkpoint.path) or checkpoint.path.parent)
-        export_safetensors(checkpoint.select(worker), destination, files=files)
+        export_safetensors(weights, destination, files=files)
     else:
-        if saved_tokenizer and saved_tokenizer.is_whole is False:  # its added tokens were not used
-            logger.info(
-                f"{config.data.cache_dir} was prepared without the tokenizer's added tokens, so the model has never "
-                "seen them. The transformers tokenizer does produce them, for example for runs of spaces."
-            )
+        model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
+        saved_tokenizer = _find_exported_tokenizer(config, checkpoint, include=tokenizer)
+        separator = getattr(config.data, "document_begin", None) if model.document_end is None else model.document_end
         export_hugging_face(
-            dict(checkpoint.select(worker)),
-            require_llama(config.model, "the transformers format", hint="Use --as safetensors"),
+            dict(weights),
+            model,
             destination,
-            tokenizer_json=saved_tokenizer.data if saved_tokenizer else None,
+            tokenizer_json=saved_tokenizer.data if saved_tokenizer and tokenizer is not False else None,
             eos_token=saved_tokenizer.eos_token if saved_tokenizer else None,
-            eos_id=saved_tokenizer.eos_id if saved_tokenizer else None,
-            run_config=checkpoint.header.config,
+            eos_id=saved_tokenizer.eos_id if saved_tokenizer else separator,
+            run_config=run_config,
         )
     worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if checkpoint.workers else ""
-    logger.info(f"wrote {destination}: the weights of {checkpoint.path} ({checkpoint.position}{worker_label})")
+    logger.info(f"wrote {destination}: the weights of {checkpoint.path} ({position}{worker_label})")
     if update is not None and rebuilt.num_applied:
         logger.info(
             f"reconstructed the weights after update {update} from that checkpoint and {rebuilt.num_applied} stored "
@@ -150,12 +182,47 @@ def _export_weights(
     return 0
 
 
+def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bool | None) -> Tokenizer | None:
+    """Find the tokenizer, which also provides the EOS id. Its absence is an error only if `include` is true."""
+    from llama_c4.config.schema import MarkovConfig
+    from llama_c4.run.model_tokenizer import find_tokenizer
+
+    if isinstance(config.data, MarkovConfig):
+        return None
+    try:
+        tokenizer = find_tokenizer(config, weights)
+    except UserError as error:
+        if include:
+            raise
+        logger.warning(f"exporting without the tokenizer, so config.json may lack eos_token_id: {error}")
+        return None
+    if tokenizer.is_whole is False and include is not False:  # its added tokens were not used
+        logger.info(
+            f"{config.data.cache_dir} was prepared without the tokenizer's added tokens, so the model has never "
+            "seen them. The transformers tokenizer does produce them, for example for runs of spaces."
+        )
+    return tokenizer
+
+
+def _read_foreign_files(pretrained: PretrainedModel, *, tokenizer: bool | None) -> dict[str, bytes]:
+    """Read the configuration and tokenizer files of a model that llama_c4 did not train, for an unchanged copy."""
+    if tokenizer:
+        pretrained.find_tokenizer_file()
+    names = ("generation_config.json", *(() if tokenizer is False else FOREIGN_TOKENIZER_FILES))
+    files = {name: file.read_bytes() for name in names if (file := pretrained.find_file(name, optional=True))}
+    fields = pretrained.read_json("config.json")
+    fields |= {key: "float32" for key in ("dtype", "torch_dtype") if fields.get(key) in ("bfloat16", "float16")}
+    generation = {"bos_token_id": pretrained.bos_id, "eos_token_id": pretrained.eos_ids or None}
+    generated = {"config.json": fields, "generation_config.json": generation}
+    return {name: json.dumps(content, indent=2).encode() for name, content in generated.items()} | files
+
+
 COMMANDS = [
     Command(
         "export",
         "export weights (transformers or safetensors), or runs as a dataset",
         [
-            "llama-c4 export outputs/demo --to outputs/demo-hf --tokenizer",
+            "llama-c4 export outputs/demo --to outputs/demo-hf",
             "llama-c4 export outputs/RUN --update 40 --to outputs/after-40",
             "llama-c4 export outputs/RUN --as dataset --to outputs/RUN-dataset",
             "llama-c4 export outputs --as dataset --to study",

@@ -95,10 +95,11 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "generate",
-        "generate text from a run or checkpoint",
+        "generate text from a run, checkpoint or Hugging Face model",
         [
             'llama-c4 generate outputs/demo "My fellow citizens"',
             "llama-c4 generate outputs/demo --tokens 300 --temperature 1 --seed 7",
+            'llama-c4 generate HuggingFaceTB/SmolLM2-135M "The capital of France is"',
         ],
         add_arguments,
         run,

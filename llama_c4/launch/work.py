@@ -56,7 +56,8 @@ class WorkUnit:
     @property
     def serialized(self) -> dict[str, Any]:
         """The unit as plain JSON values."""
-        return asdict(self) | {"reads": [str(self.reads), self.reads.stat().st_mtime_ns]}
+        mtime_ns = self.reads.stat().st_mtime_ns if self.reads.exists() else None  # a Hub name is pinned to a commit
+        return asdict(self) | {"reads": [str(self.reads), mtime_ns]}
 
 
 def run_work(

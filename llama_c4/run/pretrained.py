@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.checkpoint.huggingface_weights import LazyWeights
-from llama_c4.checkpoint.paths import CONFIG_FILE, find_run_folder
+from llama_c4.checkpoint.paths import CONFIG_FILE, STATE_FILE, find_run_folder, find_standalone_weights
 from llama_c4.checkpoint.weights import Weights
 from llama_c4.config.architecture import require_llama
 from llama_c4.config.compose import compose_config, load_config, read_values, restore_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.pretrained.source import PretrainedModel
+from llama_c4.config.pretrained.source import PretrainedModel, find_pretrained
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import read_tree
 
@@ -43,6 +43,12 @@ class PretrainedWeights(Weights):
     pretrained: PretrainedModel
     is_foreign: bool
     has_cache: bool
+
+
+def has_only_weights(path: Path) -> bool:
+    """Check whether a path is a Hugging Face model or a safetensors export, which have no training state."""
+    is_in_epoch_checkpoint = any((folder / STATE_FILE).is_file() for folder in path.parents[:2])
+    return not is_in_epoch_checkpoint and bool(find_standalone_weights(path) or find_pretrained(path))
 
 
 def read_pretrained(pretrained: PretrainedModel, overrides: Sequence[str]) -> tuple[PretrainedWeights, RunConfig]:

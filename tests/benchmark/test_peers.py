@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from llama_c4.benchmark import peers
+from llama_c4.checkpoint.huggingface import export_hugging_face
+from llama_c4.model.llama import build_llama_config, build_model
 from tests.benchmark.conftest import Compare
 
 SMALLEST = "--model tiny --context-length 16 --micro-batch-size 2 --rounds 1"
@@ -34,4 +38,15 @@ def test_evaluation_matches_plain_torch(compare: Compare) -> None:
     args = f"{SMALLEST} --warmup 0 --evaluation --candidates"
     _, record = compare(peers, args, peers.HF_TRAINER_NAME, "plain torch")
     ours, theirs = record["results"].values()  # the Trainer is skipped for evaluation
+    assert ours["values"] == pytest.approx(theirs["values"], rel=1e-5)
+
+
+@pytest.mark.slow
+def test_a_pretrained_model_is_evaluated_like_transformers(compare: Compare, tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    shape = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "num_kv_heads": 1, "intermediate_size": 8}
+    config = build_llama_config(vocab_size=50, init_std=0.5, **shape)
+    export_hugging_face(build_model(config, seed=0).state_dict(), config, tmp_path / "model")
+    _, record = compare(peers, f"{SMALLEST} --warmup 0 --pretrained {tmp_path / 'model'} --candidates transformers")
+    ours, theirs = record["results"].values()
     assert ours["values"] == pytest.approx(theirs["values"], rel=1e-5)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from codecs import BOM_UTF8
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from llama_c4.checkpoint.huggingface import export_hugging_face, map_to_hf_names
+from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors, map_to_hf_names
 from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.schema import RopeScalingConfig
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.model.llama import Llama, build_model
+from llama_c4.run.inference import load
+from tests.data import small_corpus
 from tests.data.tokenization.tokenizer_forms import FORMS
 from tests.tiny_llama import llama_config
 
@@ -67,6 +71,52 @@ def test_transformers_computes_the_same_loss(exported: tuple[Llama, Path]) -> No
         with torch.no_grad():
             loss = reference(inputs, labels=targets, shift_labels=targets).loss
             torch.testing.assert_close(model.loss_sum(inputs, targets) / 256, loss, rtol=1e-5, atol=0)
+
+
+LLAMA3_ROPE = RopeScalingConfig(
+    type="llama3", factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0, original_context_length=64
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"num_kv_heads": 2, "head_dim": 12, "tie_embeddings": False, "rope_scaling": LLAMA3_ROPE},
+        {"num_heads": 5, "head_dim": 6, "qk_norm": True, "rope_scaling": RopeScalingConfig(type="linear", factor=3.0)},
+    ],
+)
+def test_architecture_options_are_exported_and_load_again(options: dict[str, Any], tmp_path: Path) -> None:
+    model = odd_model(**options)
+    export_hugging_face(model.state_dict(), model.config, tmp_path / "out")
+    reference, info = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out", output_loading_info=True)
+    assert not any(info.values())
+    tokens = torch.randint(0, 61, (1, 256), generator=torch.Generator().manual_seed(1))
+    with torch.no_grad():
+        torch.testing.assert_close(model(tokens), reference(tokens).logits, rtol=0, atol=1e-4)
+    assert load(tmp_path / "out").config.model.rope_scaling == model.config.rope_scaling
+
+
+@pytest.mark.slow
+def test_a_padded_batch_generates_like_single_prompts(tmp_path: Path) -> None:
+    small, out = small_corpus.tokenizer(), tmp_path / "out"
+    model = odd_model(vocab_size=small.vocab_size)
+    options = {"tokenizer_json": small.data, "eos_token": small.eos_token, "eos_id": small.eos_id}
+    export_hugging_face(model.state_dict(), model.config, out, **options)
+    assert "max_length" not in (out / "generation_config.json").read_text()  # it conflicts with max_new_tokens
+    pipeline, prompts = transformers.pipeline("text-generation", str(out)), ["a", "the cat sat on the mat"]
+    results = pipeline(prompts, batch_size=2, max_new_tokens=4, do_sample=False)
+    assert results == pipeline(prompts, batch_size=1, max_new_tokens=4, do_sample=False)
+
+
+def test_weights_are_as_readable_as_the_other_files(tmp_path: Path) -> None:
+    model, umask = odd_model(), os.umask(0o027)
+    try:
+        export_hugging_face(model.state_dict(), model.config, tmp_path / "a")
+        export_safetensors(model.state_dict(), tmp_path / "b", files={})
+    finally:
+        os.umask(umask)
+    assert {file.stat().st_mode & 0o777 for file in tmp_path.glob("*/*")} == {0o640}
 
 
 def test_exported_config_has_every_setting_that_affects_logits(exported: tuple[Llama, Path]) -> None:

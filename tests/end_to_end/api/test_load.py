@@ -156,6 +156,7 @@ def test_weights_file_loads_with_the_config_next_to_it(
     from_run, from_weights = capsys.readouterr().out.splitlines()
     assert from_run.split("): ")[1] == from_weights.split("): ")[1] and "(weights only)" in from_weights
     (folder / "config.yaml").unlink()
+    (folder / "config.json").unlink(missing_ok=True)
     for command in ("evaluate", "generate"):
         assert main([command, str(folder / "model.safetensors")]) == 2
         output = capsys.readouterr().err

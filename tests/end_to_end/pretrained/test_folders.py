@@ -1,0 +1,179 @@
+"""Local folders in the transformers format: agreement with transformers, own exports, and broken folders."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from llama_c4 import load
+from llama_c4.commands.main import main
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.run.inference import open_run
+from tests.config.test_config_json import LLAMA3_ROPE
+from tests.end_to_end.pretrained.conftest import edit_json
+from tests.end_to_end.pretrained.test_hub_names import QUICK
+
+SHAPE = {
+    "vocab_size": 61, "hidden_size": 24, "intermediate_size": 40, "num_hidden_layers": 2, "num_attention_heads": 6,
+    "num_key_value_heads": 2, "max_position_embeddings": 48, "initializer_range": 0.3,
+}  # fmt: skip
+VARIANTS: dict[str, dict[str, Any]] = {
+    "tied": {"model_type": "llama", "tie_word_embeddings": True, "num_key_value_heads": 6, "rms_norm_eps": 0.05},
+    "linear": {"model_type": "llama", "head_dim": 8, "rope_parameters": {"rope_type": "linear", "factor": 4.0}},
+    "llama3": {
+        "model_type": "llama", "head_dim": 16,
+        "rope_parameters": {**LLAMA3_ROPE, "original_max_position_embeddings": 24, "rope_theta": 50.0},
+    },
+    "mistral": {"model_type": "mistral", "sliding_window": 20},
+    "qwen3": {"model_type": "qwen3", "head_dim": 10},
+}  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_sharded_models_give_the_logits_of_transformers(variant: str, tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    torch.manual_seed(0)
+    model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(**SHAPE | VARIANTS[variant]))
+    for parameter in model.parameters():
+        if parameter.dim() == 1:
+            parameter.data.normal_(1.0, 0.3)
+    model.to(torch.float16 if variant == "tied" else torch.bfloat16).save_pretrained(tmp_path, max_shard_size="5KB")
+    assert len(list(tmp_path.glob("*.safetensors"))) > 2
+    run = load(tmp_path)
+    reference = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)
+    assert run.config.model.context_length == (20 if variant == "mistral" else 48)
+    assert sum(p.numel() for p in run.model.parameters()) == reference.num_parameters()
+    tokens = torch.randint(61, (2, run.config.model.context_length))
+    with torch.no_grad():
+        torch.testing.assert_close(run.model(tokens), reference(tokens).logits, rtol=0, atol=1e-4)
+
+
+@pytest.mark.slow
+def test_an_export_loads_after_save_pretrained_and_follows_its_config_json(
+    texts: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    transformers = pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    run_dir, text = tmp_path / "runs" / "micro", "the cat sat"
+    assert main(["prepare", *texts]) == main(["train", *texts, "model.init_std=0.5"]) == 0
+    run = load(run_dir)
+    assert main(["export", str(run_dir), "--to", "hf"]) == main(["export", "hf", "--to", "bare", "--no-tokenizer"]) == 0
+    assert not Path("bare/tokenizer.json").exists()
+    assert json.loads(Path("bare/config.json").read_text())["eos_token_id"] == run.tokenizer.eos_id
+    assert main(["analyse", "hf", *QUICK]) == main(["analyse", str(run_dir), *QUICK]) == 0
+    (exported,), (original,) = (path.rglob("curvature_*.json") for path in (Path("outputs/analyses/hf"), run_dir))
+    exported, original = (json.loads(path.read_text()) for path in (exported, original))
+    assert exported["spectrum/trace"] == original["spectrum/trace"]
+
+    model, tokenizer = (
+        cls.from_pretrained("hf") for cls in (transformers.AutoModelForCausalLM, transformers.AutoTokenizer)
+    )
+    for saved in (model, tokenizer):
+        saved.save_pretrained("saved")
+    assert load("saved").is_foreign and load("saved").loss(text) == run.loss(text)
+
+    model.save_pretrained(run_dir / "tuned")  # without a tokenizer, which then comes from the run
+    edit_json(run_dir / "tuned" / "config.json", rope_parameters={"rope_theta": 3.0}, max_position_embeddings=40)
+    ids = torch.tensor([tokenizer(text).input_ids])
+    expected = transformers.AutoModelForCausalLM.from_pretrained(run_dir / "tuned")(ids, labels=ids).loss.item()
+    assert load(run_dir / "tuned").loss(text) == pytest.approx(expected, abs=1e-5)
+    assert abs(expected - run.loss(text)) > 1e-3
+    assert main(["evaluate", str(run_dir / "tuned")]) == 0
+
+    Path("cache").rename("moved")
+    capsys.readouterr()
+    assert main(["export", str(run_dir), "--to", "late"]) == 0
+    assert "without the tokenizer" in capsys.readouterr().err
+
+
+def edit_tensors(changes: Callable[[dict[str, torch.Tensor]], dict[str, Any]]) -> Callable[[Path], None]:
+    """Return a function that replaces tensors in a folder's weights file; None removes a tensor."""
+
+    def edit(folder: Path) -> None:
+        tensors = {name: tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}
+        kept = {name: tensor for name, tensor in (tensors | changes(tensors)).items() if tensor is not None}
+        save_file(kept, folder / "model.safetensors")
+
+    return edit
+
+
+def write_index(folder: Path, shard: str) -> None:
+    (folder / "model.safetensors").unlink()
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {NORM: shard}}))
+
+
+EMBEDDING, NORM = "model.embed_tokens.weight", "model.norm.weight"
+FREQUENCIES = "model.layers.0.self_attn.rotary_emb.inv_freq"
+BROKEN: dict[str, Callable[[Path], Any]] = {
+    "cannot be read as safetensors": lambda folder: os.truncate(folder / "model.safetensors", 9000),
+    "cannot be read as JSON": lambda folder: os.truncate(folder / "config.json", 100),
+    "Weights in pytorch_model.bin": lambda folder: (folder / "model.safetensors").rename(folder / "pytorch_model.bin"),
+    "PEFT adapter": lambda folder: (folder / "config.json").rename(folder / "adapter_config.json"),
+    "lists missing files: a.safetensors": lambda folder: write_index(folder, "a.safetensors"),
+    "files of its folder": lambda folder: write_index(folder, "../a.safetensors"),
+    "missing lm_head.weight": lambda folder: edit_json(folder / "config.json", tie_word_embeddings=False),
+    "wk.weight has shape": lambda folder: edit_json(folder / "config.json", num_key_value_heads=2),
+    "unexpected model.layers.0.self_attn.q_proj.bias": edit_tensors(
+        lambda _: {"model.layers.0.self_attn.q_proj.bias": torch.zeros(16)}
+    ),
+    "has dtype I8": edit_tensors(lambda _: {NORM: torch.ones(16, dtype=torch.int8)}),
+    "lm_head.weight differs": edit_tensors(lambda tensors: {"lm_head.weight": tensors[EMBEDDING] + 1}),
+    "contradicts rope_theta": edit_tensors(lambda _: {FREQUENCIES: torch.ones(4)}),
+}
+
+
+@pytest.mark.parametrize("message", BROKEN)
+def test_a_broken_folder_gets_one_clear_error(message: str, folder: Path) -> None:
+    BROKEN[message](folder)
+    with pytest.raises(CheckpointError, match=message) as caught:
+        load(folder)
+    assert str(folder) in str(caught.value) and "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        lambda tensors: {"lm_head.weight": tensors[EMBEDDING].clone()},
+        lambda tensors: {"lm_head.weight": tensors[EMBEDDING], EMBEDDING: None},
+        lambda _: {FREQUENCIES: torch.tensor([1, 0.1, 0.01, 0.001]).half()},
+    ],
+)
+def test_redundant_tensors_that_agree_are_accepted(changes: Any, folder: Path) -> None:
+    embedding = load_file(folder / "model.safetensors")[EMBEDDING].clone()
+    edit_tensors(changes)(folder)
+    assert torch.equal(load(folder).model.embedding.weight, embedding)
+
+
+def test_a_long_context_is_a_limit_and_not_the_evaluation_length(folder: Path) -> None:
+    edit_json(folder / "config.json", max_position_embeddings=40960)
+    (folder / "config.yaml").write_text("model: written by another program")
+    for overrides, expected in (([], (1024, 4)), (["evaluation.context_length=8192"], (8192, 1))):
+        evaluation = open_run(folder, overrides).config.evaluation
+        assert (evaluation.context_length, evaluation.batch_size) == expected
+    with pytest.raises(ConfigError, match="supports at most 40960 tokens"):
+        open_run(folder, ["evaluation.context_length=40961"])
+
+
+def test_generation_starts_with_bos_and_stops_at_any_eos(folder: Path) -> None:
+    edit_json(folder / "config.json", bos_token_id=100)
+    run = load(folder)
+    first = int(run.model(torch.tensor([[100]]))[0, -1].argmax())
+    assert run.generate(tokens=1, temperature=0) == run.tokenizer.decode([first])
+    assert run.generate(tokens=20, temperature=0)
+    edit_json(folder / "generation_config.json", eos_token_id=[0, first])
+    assert load(folder).generate(tokens=20, temperature=0) == ""
+
+
+def test_a_model_without_a_tokenizer_loads_but_cannot_generate(folder: Path) -> None:
+    (folder / "tokenizer.json").unlink()
+    run = load(folder)
+    with pytest.raises(DataError, match=r"has no tokenizer\.json"):
+        run.generate("a")
