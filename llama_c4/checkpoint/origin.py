@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -11,9 +12,12 @@ from typing import Any, Literal
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.schema import TrainingConfig
 from llama_c4.runtime.atomic_io import read_json, write_json
 
 ORIGIN_FILE = "origin.json"
+
+SourceKind = Literal["init", "branch"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,10 +34,11 @@ class Origin:
         run_id: The parent's run id, or None if the source was not inside a run folder.
         recipe: Dotted key → value of the parent's recipe settings, or None for a model from another program.
         origin: The parent's own origin.
-        settings: Dotted key → value of the source's settings. Composing the run again reads them if the source is gone.
+        config: The source's nested settings. If the source is gone, repeating the command inherits them from here.
+        tokenizer: The `data` settings, without the prefix, that select the source's tokenizer.
     """
 
-    kind: Literal["init", "branch"]
+    kind: SourceKind
     source: str
     path: str | None
     digest: str
@@ -42,7 +47,15 @@ class Origin:
     run_id: str | None
     recipe: Mapping[str, Any] | None
     origin: Origin | None
-    settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    config: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    tokenizer: Mapping[str, str | None] = field(default_factory=dict, repr=False)
+
+
+def get_source(training: TrainingConfig) -> tuple[SourceKind, str] | None:
+    """Return the kind and the name of a run's source, or None if it starts from random weights."""
+    if training.branch_from is not None:
+        return "branch", training.branch_from
+    return None if training.init_from is None else ("init", training.init_from)
 
 
 def write_origin(folder: Path, origin: Origin) -> None:
@@ -65,3 +78,12 @@ def read_origin(folder: Path) -> Origin | None:
         first = error.errors()[0]
         key = ".".join(map(str, first["loc"])) or "content"
         raise CheckpointError(f"{path}: invalid {key} ({first['msg']}). Restore the original file.") from error
+
+
+def find_runs_from(output_dir: Path, kind: SourceKind, source: str) -> Iterator[tuple[Path, Origin]]:
+    """Yield the folder and origin of each run in a directory that started from this source name."""
+    for file in sorted(output_dir.glob(f"*/{ORIGIN_FILE}")):
+        with suppress(CheckpointError):
+            origin = read_origin(file.parent)
+            if origin is not None and origin.kind == kind and Path(origin.source) == Path(source):
+                yield file.parent, origin

@@ -27,6 +27,7 @@ from llama_c4.config.composition.hydra_compose import Composition, compose_comma
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.composition.source_defaults import Inherited, apply_source_defaults, list_chosen_settings
 from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults, list_chosen_keys
 from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
@@ -78,8 +79,9 @@ def compose_config(
         follows_cache: If the user sets `data.cache_dir` or `data.tokenizer`, take the default settings from that
             token cache or tokenizer.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
-        runs_user_code: Construct a custom model to count its parameters. Must be false for overrides that were read
-            from a run folder, which may come from someone else.
+        runs_user_code: Construct a custom model to count its parameters, and read the source of `training.init_from` or
+            `training.branch_from`. Must be false for overrides that were read from a run folder, which may come from
+            someone else.
 
     Raises:
         ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
@@ -88,10 +90,20 @@ def compose_config(
     config, request, applied = composition.config, composition.request, composition.applied
     unknown_nodes, node_errors = check_extra_nodes(composition)
     errors = [*composition.errors, *node_errors, *_check_unexpanded_axes(composition, is_job=job_num is not None)]
+
+    def resolve_run_node() -> Tree:
+        node = resolve_settings(config.run, prefix="run.")[0]
+        apply_directories(config, node, request, applied, is_sweep=job_num is not None)
+        return node
+
     with use_as_hydra_config(config):
         try:
+            inherited = Inherited()
+            if runs_user_code:
+                inherited = apply_source_defaults(config, lambda: list_chosen_settings(composition), resolve_run_node)
             if follows_cache:
-                apply_tokenizer_defaults(config, list_chosen_keys(config, applied, composition.defaults.files))
+                chosen = list_chosen_keys(config, {*applied, *inherited.keys}, composition.defaults.files)
+                apply_tokenizer_defaults(config, chosen)
         except ConfigError as error:
             raise ConfigError(*errors, *error.messages) from error
         tree, unresolved = resolve_settings(config, [*get_fields(RunConfig), *unknown_nodes])
@@ -101,9 +113,10 @@ def compose_config(
             errors += error.messages
 
     expand_home(tree)
-    if follows_cache and (corpus := apply_cache_defaults(tree, unresolved, _list_explicit_keys(composition))):
+    explicit = {*_list_explicit_keys(composition), *inherited.keys}
+    if follows_cache and (corpus := apply_cache_defaults(tree, unresolved, explicit)):
         return compose_config([*overrides, f"data={corpus}"], job_num=job_num, runs_user_code=runs_user_code)
-    errors += apply_presets(config, tree, {*applied, *request.choices}, composition.defaults.choices)
+    errors += apply_presets(config, tree, {*applied, *request.choices, *inherited.keys}, composition.defaults.choices)
 
     errors += [f"{key}={applied[key]}: this is counted, not set. Remove it." for key in COUNTED_KEYS if key in applied]
     for key, reason in unresolved.items():
@@ -113,10 +126,13 @@ def compose_config(
             f"{key}={applied[key]} has no value: {reason}" if key in applied else f"{key} has no value: {reason}"
         )
     fallback = composition.defaults.settings | ({"trainer": tree["trainer"]} if config.get(CONTROL_GROUP) else {})
+    fallback |= inherited.sections
     skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
     invalid_keys = {*(request.values.keys() - applied.keys()), *unresolved, *_list_keys_set_by(skipped_groups)}
     run = TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
-    return with_parameter_counts(run) if runs_user_code else run
+    run = with_parameter_counts(run) if runs_user_code else run
+    inherited.check(run)
+    return run
 
 
 def _check_unexpanded_axes(composition: Composition, *, is_job: bool) -> list[str]:

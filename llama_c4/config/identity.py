@@ -30,6 +30,7 @@ from llama_c4.config.schema import (
     RunConfig,
     TopologyConfig,
 )
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 
 Kind = Literal["recipe", "machine", "observation"]
 
@@ -55,6 +56,8 @@ def _get_kind(key: str, leaf: Leaf, config: RunConfig) -> str:
     """Return a setting's kind. In bit-exact full-batch training, the micro-batch size affects the results."""
     if leaf.key == "callbacks" and config.callbacks[key.split(".")[1]].affects_training:
         return "recipe"
+    if key == "data.tokenizer" and config.training.init_from and is_local_tokenizer(cast("Any", config.data).tokenizer):
+        return "machine"  # the source determines the token ids, and its folder may move
     is_full_batch = isinstance(config.trainer, FullBatchConfig)
     return "recipe" if is_full_batch and leaf.key == "training.micro_batch_size" else leaf.kind
 

@@ -8,7 +8,7 @@ sequence, and `targets` is a count of tokens.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -262,15 +262,32 @@ def _resolve_model_options(config: RunConfig, runtime: Runtime) -> dict[str, Any
     }
 
 
-def build_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
+def _load_initial_weights(config: RunConfig, model: torch.nn.Module, weights: Mapping[str, torch.Tensor]) -> None:
+    try:
+        model.load_state_dict(dict(weights))
+    except RuntimeError as error:
+        raise CheckpointError(
+            f"training.init_from={config.training.init_from}: the weights do not fit the model "
+            f"({' '.join(str(error).split())[:400]}). Give the model the source's arguments."
+        ) from error
+
+
+def build_engine(
+    config: RunConfig, runtime: Runtime, plan: TrainingPlan, *, weights: Mapping[str, torch.Tensor] | None = None
+) -> Engine:
     """Build the model, optimizer and training engine in their initial state.
 
+    Args:
+        weights: The initial state dict of the model, or of every packed worker. None draws random weights.
     Raises:
+        CheckpointError: The weights do not fit the model.
         ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
     if isinstance(config.topology, PackedConfig):
-        return build_packed_engine(config, config.topology, runtime, plan)
-    model = build_run_model(config, runtime)
+        return build_packed_engine(config, config.topology, runtime, plan, weights=weights)
+    model = build_run_model(config, runtime, initialize=weights is None)
+    if weights is not None:  # before building the optimizer, which may copy them
+        _load_initial_weights(config, model, weights)
     optimizer = build_checked_optimizer(config, model, runtime, plan)
     grad_clip = require_scalar(config.optim.grad_clip)
     micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)
@@ -292,15 +309,30 @@ def build_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Eng
 
 
 def build_packed_engine(
-    config: RunConfig, packed: PackedConfig, runtime: Runtime, plan: TrainingPlan, *, lrs: WorkerLrs | None = None
+    config: RunConfig,
+    packed: PackedConfig,
+    runtime: Runtime,
+    plan: TrainingPlan,
+    *,
+    lrs: WorkerLrs | None = None,
+    weights: Mapping[str, torch.Tensor] | None = None,
 ) -> PackedEngine:
     """Build the engine for packed workers. Without `lrs`, each worker follows the schedule from its own peak rate.
+
+    All workers start from `weights`, if given.
 
     Raises:
         ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
     topology = build_topology(packed)
     arena = Arena(build_packed_model(config, runtime, workers=packed.num_workers))
+    if weights is not None:
+        model = build_run_model(config, runtime, initialize=False)
+        _load_initial_weights(config, model, weights)
+        for worker in range(packed.num_workers):
+            views = arena.layout.worker_views(arena.parameters, worker)
+            for name, tensor in model.state_dict().items():
+                views[name].copy_(tensor)
     return (GraphedPackedEngine if runtime.cuda_graph else PackedEngine)(
         arena,
         LocalOptimizers(config.optim, arena, kernel=runtime.optimizer_kernel),

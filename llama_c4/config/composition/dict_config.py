@@ -15,10 +15,11 @@ from hydra.core.hydra_config import HydraConfig
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.compose import apply_cache_defaults, apply_presets, expand_home, restore_config
+from llama_c4.config.compose import apply_cache_defaults, apply_presets, compose_defaults, expand_home, restore_config
 from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.source_defaults import apply_source_defaults
 from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
 from llama_c4.config.conf_files import CONTROL_GROUP
@@ -51,7 +52,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
             f"the config lacks the sections {', '.join(missing)}. Add `train` to its defaults list and "
             "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
         )
-    config = copy.deepcopy(config)
+    original, config = config, copy.deepcopy(config)
     OmegaConf.set_readonly(config, False)
     OmegaConf.set_struct(config, False)
     container: Any = OmegaConf.to_container(config)
@@ -63,17 +64,25 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     }
     _unset_replaced_defaults(config, values, explicit)
     complete_custom_sections(config, explicit=explicit)
+    inherited = apply_source_defaults(
+        config, lambda: explicit | _list_selected_groups(values), lambda: resolve_settings(config.run, prefix="run.")[0]
+    )
+    explicit.update(inherited.keys)
     apply_tokenizer_defaults(config, explicit)
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
     tree, unresolved = resolve_settings(config, names)
     expand_home(tree)
-    if tree["data"].get("name") != "c4":  # not the default corpus
+    if values.get("data.name") != "c4":  # not the default corpus
         explicit.add("data")
     if corpus := apply_cache_defaults(tree, unresolved, explicit):
         default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
         changed_data = {name: value for name, value in container["data"].items() if value != default_data.get(name)}
         corpus_defaults: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
+        if inherited.keys:  # inherit again, for the new corpus
+            config = copy.deepcopy(original)
+            OmegaConf.set_readonly(config, False)
+            OmegaConf.set_struct(config, False)
         config.data = corpus_defaults | changed_data
         return convert_dict_config(config)
     is_archive = tree["dynamics"].get("gradients") is not None  # only dynamics=archive stores gradients
@@ -84,10 +93,17 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     }
     errors = apply_presets(config, tree, explicit, choices)
     errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
-    validator = TreeValidator(
-        tree, {}, copy.deepcopy(tree), is_saved=False, errors=errors, invalid_keys=set(unresolved)
-    )
-    return with_parameter_counts(validator.validate())
+    fallback = copy.deepcopy(tree) | dict(inherited.sections)
+    validator = TreeValidator(tree, {}, fallback, is_saved=False, errors=errors, invalid_keys=set(unresolved))
+    run = with_parameter_counts(validator.validate())
+    inherited.check(run)
+    return run
+
+
+def _list_selected_groups(values: dict[str, Any]) -> set[str]:
+    """List the groups whose variant is not the default, which the user must therefore have selected."""
+    defaults = flatten_keys(compose_defaults([]))
+    return {group for group in get_fields(RunConfig) if values.get(f"{group}.name") != defaults.get(f"{group}.name")}
 
 
 def is_multirun_job() -> bool:

@@ -68,7 +68,8 @@ class MergedDefaults:
         return {path: path.stat().st_mtime_ns for path in self._user_paths if path.exists()}
 
 
-def _is_built_in(path: Path) -> bool:
+def is_built_in(path: Path) -> bool:
+    """Check whether a config file ships with llama_c4."""
     return path.is_relative_to(conf_dir()) or path.is_relative_to(sweeps_dir())
 
 
@@ -203,7 +204,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
     for name in get_fields(RunConfig).keys() - config.keys():  # deselected with ~callbacks
         OmegaConf.update(config, name, {}, force_add=True)
     OmegaConf.set_struct(config, False)
-    user_files = [file for file in file_log.loaded if not _is_built_in(file.path) or _names_target(file)]
+    user_files = [file for file in file_log.loaded if not is_built_in(file.path) or _names_target(file)]
     explicit = {key for file in user_files for key in file.settings}
     complete_custom_sections(config, explicit=explicit, requested=custom_groups)
     other_choices = [choice for choice in choices if choice.key != "model"]
@@ -211,7 +212,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
         re.search(r"/model'", str(file.defaults)) for file in file_log.loaded if file.group in GLOBAL_GROUPS
     )
     if selects_model and len(other_choices) < len(choices) and OmegaConf.select(config, "model.name") == "custom":
-        user_keys = {key for file in user_files if not _is_built_in(file.path) for key in file.settings}
+        user_keys = {key for file in user_files if not is_built_in(file.path) for key in file.settings}
         inherit_model_defaults(config, _merge(folders, (), other_choices).copy(), user_keys)
     _merge_cache[cache_key] = MergedDefaults(config, file_log)
     return _merge_cache[cache_key]

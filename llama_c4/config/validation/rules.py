@@ -456,6 +456,21 @@ def check_data_source(config: RunConfig) -> Iterator[str]:
         yield f"data.longest_document={data.longest_document} has no effect without data.files. Remove it."
 
 
+def check_source(config: RunConfig) -> Iterator[str]:
+    """Check that a run has at most one source, and a digest only if it has one."""
+    training = config.training
+    if training.init_from is not None and training.branch_from is not None:
+        yield (
+            f"training.init_from={training.init_from} and training.branch_from={training.branch_from}: a run has only "
+            "one source. Keep init_from for only the weights, or branch_from for the whole training state."
+        )
+    if training.source_digest is not None and training.init_from is None and training.branch_from is None:
+        yield (
+            "training.source_digest is set, but training.init_from and training.branch_from are null. Name the source, "
+            "or set training.source_digest=null to start from random weights."
+        )
+
+
 RULES = (
     check_dependent_keys,
     check_attention,
@@ -467,6 +482,7 @@ RULES = (
     check_worker_evaluation,
     check_measurements,
     check_extension,
+    check_source,
     check_run_name,
     check_determinism,
     check_kernels,

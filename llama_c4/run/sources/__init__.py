@@ -1,0 +1,1 @@
+"""Runs that start from a source: `training.init_from` (weights) and `training.branch_from` (a whole checkpoint)."""

@@ -1,0 +1,206 @@
+"""Copy a source's settings into a config that is being composed.
+
+A run with `training.init_from` inherits the architecture and the tokenizer. A branch inherits almost everything. The
+source's config is untrusted, so nothing that names code or could reach a resolver is copied.
+"""
+
+from __future__ import annotations
+
+import glob
+from collections.abc import Callable, Collection, Mapping
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.checkpoint.origin import ORIGIN_FILE, Origin, SourceKind, find_runs_from
+from llama_c4.checkpoint.paths import list_checkpoints
+from llama_c4.config.compose import restore_config
+from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
+from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.source_defaults import Inherited
+from llama_c4.config.custom_model import COUNTED_KEYS
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
+from llama_c4.run.sources.read import read_source
+from llama_c4.run.sources.rules import check_source_fits
+
+_BRANCH_GROUPS = (
+    "model", "optim", "lr_schedule", "data", "topology", "trainer", "training", "evaluation", "dynamics", "runtime",
+    "logging",
+)  # fmt: skip
+_NOT_INHERITED = (
+    *COUNTED_KEYS,
+    *(f"training.{name}" for name in ("init_from", "branch_from", "source_digest", "extend", "stop_", "checkpoint_")),
+    *(f"runtime.{name}" for name in ("device", "compile", "cuda_graph", "processes", "threads", "tuned_for")),
+    *("runtime.allocator", "runtime.mkl", "logging.progress", "logging.wandb"),
+)
+"""Prefixes of the settings that describe the parent's machine, its own start, or what it saves and uploads."""
+_TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision", "data.eos_token")
+_ORDER_KEYS = tuple(
+    f"data.{name}"
+    for name in (
+        "loader",
+        "shuffle_group_size",
+        "buffer_size_mib",
+        "prefetch",
+        "fixed_tokens",
+        "passes",
+        "shuffle_blocks",
+    )
+)
+"""The data settings that apply to any corpus."""
+
+
+def inherit_settings(
+    config: DictConfig,
+    kind: SourceKind,
+    name: str,
+    chosen: Collection[str],
+    get_run_node: Callable[[], Mapping[str, Any]],
+) -> Inherited:
+    """Implement `config.composition.source_defaults.apply_source_defaults`."""
+    source_error = None
+    try:
+        origin = _describe_source(kind, name, Path.cwd(), _stat_files(Path(name)))
+    except CheckpointError as error:  # a run that has already started does not need its source
+        origin, source_error = _find_recorded_origin(kind, name, get_run_node(), error), error
+    parent = restore_config(dict(origin.config))
+    groups = _BRANCH_GROUPS if kind == "branch" else ("model",)
+    values = flatten_keys(origin.config)
+    if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):
+        raise ConfigError(f"training.{kind}_from={name}: its config contains ${{…}}, which cannot be inherited.")
+    _require_own_code(config, origin, chosen)
+    skipped = {key for keys in EXCLUSIVE_KEYS.values() if not set(keys).isdisjoint(chosen) for key in keys}
+    if origin.recipe is None:  # a foreign model's context length is only its limit
+        values["model.context_length"] = min(values["model.context_length"], config.model.get("context_length", 1024))
+    if values["topology.name"] != "sync" and values["topology.streams"] == "split":
+        skipped.add("training.micro_batch_size")  # derived from the batch size
+    is_same_data = kind == "branch" and _has_same_data(config, values, chosen)
+    if not is_same_data:
+        skipped.update(_TOKENIZER_KEYS, ("data.files", "data.validation_files"))
+        skipped.update(key for key in values if "data" in chosen and key.startswith("data.") and key not in _ORDER_KEYS)
+    values = {key: value for key, value in values.items() if _is_inheritable(key, value, chosen) and key not in skipped}
+    keys, sections = set[str](), {}
+    for group in groups:
+        section = origin.config[group]
+        is_selected = group in chosen or config[group].get("name") == "custom"
+        if "name" in section and not is_selected:  # the source's variant, which may have other keys
+            sections[group] = dict(section)
+            _replace_variant(config[group], section, [key for key in chosen if key.startswith(f"{group}.")])
+        for key, value in values.items():
+            head, _, rest = key.partition(".")
+            field = rest.partition(".")[0]
+            is_known = field in config[group].keys() or section.get("name") == config[group].get("name")  # noqa: SIM118
+            if head == group and is_known and not (is_selected and rest == "name"):
+                OmegaConf.update(config, key, value, merge=False, force_add=True)
+                keys.add(key)
+    keys = {key for key in keys if not key.startswith("data.") and (kind == "branch" or key != "model.context_length")}
+    if not is_same_data:
+        keys |= _inherit_tokenizer(config, origin, chosen)
+    config.training.source_digest = origin.digest
+    config.training[f"{kind}_from"] = name
+
+    def check(run: RunConfig) -> None:
+        folder = run_folder(run)  # a sweep may still add a suffix to the name
+        if source_error is not None and not any(folder.parent.glob(f"{glob.escape(folder.name)}*/{ORIGIN_FILE}")):
+            raise ConfigError(str(source_error))
+        check_source_fits(run, origin, parent)
+
+    return Inherited(keys, sections, check)
+
+
+@lru_cache(maxsize=64)
+def _describe_source(kind: SourceKind, name: str, _cwd: Path, _files: object) -> Origin:
+    """Read a source once for all jobs of a sweep, and again if its files change."""
+    return read_source(kind, name).origin
+
+
+def _stat_files(path: Path) -> tuple[object, ...]:
+    try:
+        files = [path, *path.glob("*"), *list_checkpoints(path)]
+        return tuple((file, (stat := file.stat()).st_size, stat.st_ctime_ns) for file in files)
+    except (OSError, ValueError):
+        return ()
+
+
+def _find_recorded_origin(kind: SourceKind, name: str, run: Mapping[str, Any], error: CheckpointError) -> Origin:
+    """Find the description of an unreadable source in the runs that started from it, or else report `error`."""
+    runs = dict(find_runs_from(Path(str(run.get("output_dir"))).expanduser(), kind, name))
+    runs = {folder: origin for folder, origin in runs.items() if folder.name == run.get("name")} or runs
+    origins = {origin.digest: origin for origin in runs.values()}
+    if len(origins) > 1:
+        raise ConfigError(
+            f"{error}\nRuns have started from {len(origins)} versions of this source. To continue one, use --resume "
+            f"with its folder: {', '.join(map(str, runs))}"
+        ) from error
+    if not origins:
+        raise ConfigError(str(error)) from error
+    return origins.popitem()[1]
+
+
+def _is_inheritable(key: str, value: Any, chosen: Collection[str]) -> bool:
+    parts = key.split(".")
+    # An empty mapping in the user's file, or a section set to null, covers the keys below it.
+    is_chosen = any(".".join(parts[:length]) in chosen for length in range(2, len(parts) + 1))
+    is_chosen |= any(other.startswith(f"{key}.") for other in chosen)
+    is_code = "_target_" in f"{key}{value}" or parts[-1] == "class_path" or parts[1:2] == ["init_args"]
+    return not (is_chosen or is_code or key.startswith(_NOT_INHERITED))
+
+
+def _replace_variant(node: DictConfig, section: Mapping[str, Any], chosen: Collection[str]) -> None:
+    """Remove the default variant's keys that the source's variant lacks. Validation rejects those that were chosen."""
+    names = {key.split(".")[1] for key in chosen}
+    for name in [name for name in node if name not in section and name not in names]:
+        del node[name]
+
+
+def _require_own_code(config: DictConfig, origin: Origin, chosen: Collection[str]) -> None:
+    """Raise ConfigError if the source was trained with code that the user has neither named nor replaced."""
+    recipe = origin.recipe or {}
+    missing = []
+    for key, value in recipe.items():
+        group, section = key.partition(".")[0], key.rpartition(".")[0]
+        is_code = key.endswith((".class_path", "._target_")) and value is not None
+        if is_code and (origin.kind == "branch" or group == "model"):
+            section = section.partition(".init_args")[0]
+            is_named = any(name in (group, section) or name == f"{section}._target_" for name in chosen)
+            if not is_named and f"{section}.class_path" not in chosen:
+                missing.append(f"{section}._target_={value}")
+    if missing:
+        raise ConfigError(
+            f"training.{origin.kind}_from={origin.source}: the source was trained with {', '.join(missing)}. A stored "
+            "config never runs code, so repeat the overrides that selected it, with its arguments. To drop it, select "
+            "another choice, such as callbacks=none."
+        )
+
+
+def _has_same_data(config: DictConfig, values: Mapping[str, Any], chosen: Collection[str]) -> bool:
+    """Check whether the corpus, tokenizer and cache that the user has chosen, if any, are the source's."""
+    data = flatten_keys(resolve_settings(config.data, prefix="data.")[0], "data.")
+    keys = [key for key in data if (key in chosen or (key == "data.name" and "data" in chosen)) and key in values]
+    return all(data[key] == values[key] for key in keys if key not in _ORDER_KEYS)
+
+
+def _inherit_tokenizer(config: DictConfig, origin: Origin, chosen: Collection[str]) -> set[str]:
+    """Select the source's tokenizer, unless the user has chosen a tokenizer or a prepared cache. Return the keys set."""
+    data = resolve_settings(config.data, prefix="data.")[0]
+    cache_dir, source_data = Path(str(data.get("cache_dir"))).expanduser(), origin.config["data"]
+    is_prepared = (cache_dir / MANIFEST_FILE).is_file()
+    if "tokenizer" not in data or "data.tokenizer" in chosen or ("data.cache_dir" in chosen and is_prepared):
+        return set()
+    settings = dict(origin.tokenizer)
+    is_source_cache = origin.recipe is not None and cache_dir.resolve() == Path(source_data["cache_dir"]).resolve()
+    if is_source_cache and "tokenizer" in source_data:  # as that cache was prepared, such as with tokenizer=train
+        settings = {name: source_data[name] for name in ("tokenizer", "tokenizer_revision", "eos_token")}
+    is_new = not is_source_cache and any(data.get(name) != value for name, value in settings.items())
+    if is_new and (commit := settings.get("tokenizer_revision")):  # this form also selects its own default cache folder
+        settings["tokenizer"] = f"{settings['tokenizer']}@{commit}"
+    for name, value in settings.items():
+        if f"data.{name}" not in chosen:
+            config.data[name] = value
+    return {f"data.{name}" for name in settings} if is_new else set()

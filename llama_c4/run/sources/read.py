@@ -1,0 +1,171 @@
+"""Read the source that a run starts from, and compute the digest that identifies it."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from llama_c4.checkpoint.format import read_checkpoint
+from llama_c4.checkpoint.origin import Origin, SourceKind, read_origin
+from llama_c4.checkpoint.paths import STATE_FILE, TOKENIZER_FILE, find_run_folder
+from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.checkpoint.weights import StoredWeights, Weights
+from llama_c4.config.errors import CheckpointError, UserError
+from llama_c4.config.identity import select_settings
+from llama_c4.config.pretrained.source import find_pretrained
+from llama_c4.config.schema import PackedConfig, RunConfig, TextConfig
+from llama_c4.config.validation.exclusive_keys import is_on_hub
+from llama_c4.run.build import open_trained_cache
+from llama_c4.run.estimate import build_plan_without_schedule_checks
+from llama_c4.run.inference import read_model
+from llama_c4.run.pretrained import PretrainedWeights
+from llama_c4.run.published.import_run import resolve_weights_path
+
+_NOT_A_CHECKPOINT = (
+    "it has weights, but no optimizer state or data position. Use training.init_from, or branch from a run folder, its "
+    "final.pt or an epoch checkpoint (training.checkpoint_policy=interval saves them)"
+)
+
+
+@dataclass(frozen=True)
+class Source:
+    """The contents of a source.
+
+    Attributes:
+        origin: The description that the new run stores.
+        config: The source's config, which is untrusted.
+        weights: The weights, as `load` reads them.
+        state: For a branch, component name → state dict, without the gradients of an unfinished update.
+    """
+
+    origin: Origin
+    config: RunConfig
+    weights: Weights
+    state: Mapping[str, Any] | None
+
+
+def read_source(kind: SourceKind, name: str) -> Source:
+    """Read and verify a source, without running any of its code.
+
+    Args:
+        name: The value of `training.init_from` or `training.branch_from`.
+    Raises:
+        CheckpointError: The source is missing, corrupt or unsupported.
+    """
+    try:
+        return _read(kind, name)
+    except UserError as error:
+        raise CheckpointError(f"training.{kind}_from={name}: {str(error).removeprefix(f'{name}: ')}") from error
+
+
+def _read(kind: SourceKind, name: str) -> Source:
+    if (pretrained := find_pretrained(name)) is not None:  # reject it before downloading the weights
+        if kind == "branch":
+            raise CheckpointError(_NOT_A_CHECKPOINT)
+        if pretrained.attention_dropout:
+            raise CheckpointError(
+                f"config.json has attention_dropout={pretrained.attention_dropout}, but training has no dropout. Set "
+                "it to 0 in a local copy."
+            )
+    weights, config = read_model(resolve_weights_path(Path(name)) if pretrained is None else Path(pretrained.name))
+    state, update, sequences = None, 0, 0
+    if kind == "branch":
+        state = _read_state(weights, config)
+        update, sequences = state["progress"]["update"], state["progress"]["sequences"]
+        # A full-batch engine also holds the losses of its last micro-batches, which do not affect training.
+        content: Any = [update, sequences, state["engine"] | {"micro_batches": None}]
+    elif weights.workers and isinstance(config.topology, PackedConfig) and config.topology.name == "identity":
+        raise CheckpointError(
+            "topology.name=identity trained independent models, so their mean is not meaningful. Name one worker, such "
+            "as checkpoints/epoch-0001/worker-000, or use training.branch_from."
+        )
+    else:
+        content = weights.select(None)
+    is_foreign = isinstance(weights, PretrainedWeights) and weights.is_foreign
+    parent = None if is_foreign else find_run_folder(weights.path)
+    settings = dataclasses.asdict(cast("Any", config))
+    cache_dir = None if is_foreign else _find_cache(config, weights)
+    settings["data"]["cache_dir"] = str(cache_dir or config.data.cache_dir)
+    origin = Origin(
+        kind=kind,
+        source=name,
+        path=None if parent is None else str(parent.resolve()),
+        digest=compute_digest(content),
+        update=update,
+        targets=sequences * config.model.context_length,
+        run_id=None if parent is None else read_status(parent)["run_id"],
+        recipe=None if is_foreign else select_settings(config, "recipe"),
+        origin=None if parent is None else read_origin(parent),
+        config=settings,
+        tokenizer=_locate_tokenizer(config, weights, cache_dir),
+    )
+    return Source(origin, config, weights, state)
+
+
+def _read_state(weights: Weights, config: RunConfig) -> dict[str, Any]:
+    """Read a checkpoint's state dicts. A checkpoint from the middle of an update is rewound to that update's start."""
+    if not isinstance(weights, StoredWeights):
+        raise CheckpointError(_NOT_A_CHECKPOINT)
+    state = dict(read_checkpoint(weights.path / STATE_FILE if weights.path.is_dir() else weights.path).parts)
+    if not {"engine", "progress", "loader", "logger", "rng"} <= state.keys() or not state["engine"].get("optimizer"):
+        raise CheckpointError(_NOT_A_CHECKPOINT)
+    if weights.position.micro_step:
+        first_block = build_plan_without_schedule_checks(config).update(weights.position.update).first_block
+        state["progress"] = state["progress"] | {"micro_step": 0, "sequences": first_block}
+        state["engine"] = state["engine"] | {"accumulated": None}
+    return state
+
+
+def compute_digest(content: Any) -> str:
+    """Compute the SHA-256 (hex) of nested tensors and plain values, independently of their file format and key order."""
+    hasher = hashlib.sha256()
+
+    def add(value: Any) -> None:
+        if isinstance(value, Tensor):
+            hasher.update(f"{value.dtype}{list(value.shape)}".encode())
+            hasher.update(value.detach().to_dense().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        elif isinstance(value, Mapping | list | tuple):
+            hasher.update(f"[{len(value)}".encode())
+            for key in sorted(value, key=repr) if isinstance(value, Mapping) else range(len(value)):
+                add(key)
+                add(value[key])
+        else:
+            hasher.update(f"{value!r},".encode())
+
+    add(content)
+    return hasher.hexdigest()
+
+
+def _find_cache(config: RunConfig, weights: Weights) -> Path | None:
+    """Return the folder of the token cache that the source was trained on, or None if it is not on this machine."""
+    with suppress(UserError):
+        identity = weights.header.cache_identity if isinstance(weights, StoredWeights) else None
+        return open_trained_cache(config, identity, checkpoint=weights.path).path
+    return None
+
+
+def _locate_tokenizer(config: RunConfig, weights: Weights, cache_dir: Path | None) -> dict[str, str | None]:
+    """Return the `data` settings that select the source's tokenizer for any corpus; empty if it has none or is lost."""
+    data, folder = config.data, weights.path if weights.path.is_dir() else weights.path.parent
+    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
+        model = weights.pretrained
+        if model.find_file(TOKENIZER_FILE) is None:
+            return {}
+        name, revision, eos_token = model.repository, model.commit, model.read_eos_token()
+        folder = model.folder
+    elif not isinstance(data, TextConfig):
+        return {}
+    else:
+        name, revision, eos_token = data.tokenizer, data.tokenizer_revision, data.eos_token
+    if name is None or not is_on_hub(name):
+        files = [place / TOKENIZER_FILE for place in (cache_dir, folder, find_run_folder(folder)) if place is not None]
+        name, revision = next((str(file) for file in files if file.is_file()), None), None
+    return {} if name is None else {"tokenizer": name, "tokenizer_revision": revision, "eos_token": eos_token}

@@ -1,0 +1,125 @@
+"""Check that a run's settings fit its source. Does not read the source or import torch."""
+
+from __future__ import annotations
+
+import dataclasses
+from bisect import bisect_left
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from typing import Any, cast
+
+from llama_c4.checkpoint.origin import Origin
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import diff_settings, run_folder, select_settings
+from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, LlamaConfig, ModelConfig, RunConfig
+from llama_c4.run.estimate import build_plan_without_schedule_checks
+from llama_c4.training_plan import TrainingPlan
+
+_FREE_MODEL_FIELDS = (
+    "context_length", "init_std", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin",
+    "segment_cap", "window_blocks", "short_window", "long_window",
+)  # fmt: skip
+"""The model settings that change no tensor, so they may differ from the source's."""
+_OPTIMIZER_STATE = "the optimizer state would be meaningless"
+_DATA_POSITION = "the data position would be meaningless"
+_FIXED_IN_BRANCH = {
+    "model.name": "the weights would not fit",
+    "model.class_path": "the weights would not fit",
+    "model.context_length": _DATA_POSITION,
+    "optim.name": _OPTIMIZER_STATE,
+    "optim.class_path": _OPTIMIZER_STATE,
+    "optim.groups.*.class_path": _OPTIMIZER_STATE,
+    "optim.window": _OPTIMIZER_STATE,
+    "optim.*version": _OPTIMIZER_STATE,
+    "trainer.name": _DATA_POSITION,
+    "topology.num_workers": "each worker needs its own state",
+    "topology.streams": _DATA_POSITION,
+}
+"""Pattern of the keys that a branch cannot change → the reason."""
+
+
+def list_changes(config: RunConfig, parent: RunConfig) -> dict[str, str]:
+    """Map each recipe setting that differs from the parent's to `key: parent's value → the run's value`."""
+    changes = diff_settings(select_settings(parent, "recipe"), select_settings(config, "recipe"))
+    return {key: change for key, change in changes.items() if key != "training.source_digest"}
+
+
+def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> None:
+    """Raise ConfigError if the run cannot start from its source, whose config is `parent`."""
+    subject = f"training.{origin.kind}_from={origin.source}"
+    if origin.path is not None and run_folder(config).resolve().is_relative_to(origin.path):
+        raise ConfigError(
+            f"{subject}: the new run would be written to {run_folder(config)}, in the source's run folder. Set "
+            "run.name=NAME, or run.name=null for a generated name."
+        )
+    if differences := _compare_architectures(config.model, parent.model):
+        raise ConfigError(
+            f"{subject}: the architecture differs (source → run): {', '.join(differences)}. Remove the settings that "
+            "select this model; the source provides them."
+        )
+    if origin.kind == "init":
+        return
+    if conflicts := list(_list_branch_conflicts(config, parent)):
+        raise ConfigError(
+            f"{subject}: a branch cannot change these settings (parent → branch):"
+            + "".join(f"\n  {conflict}" for conflict in conflicts)
+            + "\nRevert them, or use training.init_from to take only the weights."
+        )
+    find_branch_update(build_plan_without_schedule_checks(config), origin)
+
+
+def _compare_architectures(model: ModelConfig, source: ModelConfig) -> list[str]:
+    """List the differences that change a tensor. A custom model's tensors are checked when they are loaded."""
+    if isinstance(model, CustomModelConfig) or isinstance(source, CustomModelConfig):
+        return []
+    if model.name != source.name:
+        return [f"model.name: {source.name} → {model.name}"]
+
+    def describe(model: ModelConfig) -> dict[str, Any]:
+        values = dataclasses.asdict(cast("Any", model))
+        if isinstance(model, LlamaConfig):
+            values["num_kv_heads"] = model.num_kv_heads or model.num_heads
+            values["head_dim"] = model.head_dim or model.hidden_size // model.num_heads
+        return {f"model.{name}": value for name, value in values.items() if name not in _FREE_MODEL_FIELDS}
+
+    return list(diff_settings(describe(source), describe(model)).values())
+
+
+def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str]:
+    fixed = dict(_FIXED_IN_BRANCH)
+    if isinstance(config.optim, CustomOptimConfig) or any(group.class_path for group in config.optim.groups.values()):
+        fixed |= dict.fromkeys(("optim.groups.*.role", "optim.groups.*.pattern"), _OPTIMIZER_STATE)
+    if "float64" in (config.runtime.precision, parent.runtime.precision):
+        fixed["runtime.precision"] = "the tensors have another dtype"
+    if config.data.loader == parent.data.loader == "v1" and config.data.fixed_tokens is None:
+        old, new = (build_plan_without_schedule_checks(run).total_targets for run in (parent, config))
+        if old != new:
+            yield f"the budget: {old} → {new} targets (the data order of loader=v1 depends on it)"
+    for key, change in list_changes(config, parent).items():
+        reason = next((reason for pattern, reason in fixed.items() if fnmatchcase(key, pattern)), None)
+        if reason and not change.endswith(("absent → null", "null → absent")):
+            yield f"{change} ({reason})"
+
+
+def find_branch_update(plan: TrainingPlan, origin: Origin) -> int:
+    """Count the updates of a branch's plan before the branch point.
+
+    This is the parent's count, unless the batch size or the epoch length differs.
+
+    Raises:
+        ConfigError: The budget ends at or before the branch point, or no update starts there.
+    """
+    subject = f"training.branch_from={origin.source}: the checkpoint is at {origin.targets} targets"
+    if origin.targets >= plan.total_targets:
+        raise ConfigError(
+            f"{subject}, and the budget of {plan.total_targets} includes them, so nothing is left to train. Raise the "
+            "budget, as with training.total_tokens, or name an earlier checkpoint."
+        )
+    sequences = origin.targets // plan.context_length
+    index = bisect_left(range(plan.num_updates), sequences, key=lambda i: plan.update(i).first_block)
+    if index == plan.num_updates or plan.update(index).first_block != sequences:
+        raise ConfigError(
+            f"{subject}, in the middle of an update at this batch size and epoch length. Set training.epoch_tokens to "
+            f"{origin.targets} or a divisor of it, with training.epoch_boundary=exact."
+        )
+    return index

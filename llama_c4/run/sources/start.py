@@ -1,0 +1,202 @@
+"""Put a new run into the state of its source.
+
+The run then saves this state as its first recovery checkpoint, so it never needs the source again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from llama_c4.checkpoint.origin import find_runs_from, get_source
+from llama_c4.checkpoint.paths import CONFIG_FILE, list_checkpoints
+from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.checkpoint.weights import StoredWeights
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
+from llama_c4.config.schema import RunConfig
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.tokenization.same_ids import find_id_difference
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.log import get_logger
+from llama_c4.optim.group_lrs import LR_FACTOR
+from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.model_tokenizer import find_tokenizer
+from llama_c4.run.probes import Trainable
+from llama_c4.run.sources.read import Source, read_source
+from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
+from llama_c4.runtime.seeding import restore_rng_state
+from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.training_plan import Progress
+
+logger = get_logger(__name__)
+
+_DATA_KEYS = ("data.", "runtime.seed", "runtime.data_seed")
+_GRADIENT_SCALE_KEYS = (*_DATA_KEYS, "training.batch_tokens", "training.micro_batch_size", "trainer.")
+
+
+@dataclass(frozen=True)
+class Start:
+    """A source that has been checked against a run's config and inputs."""
+
+    config: RunConfig
+    inputs: RunInputs
+    source: Source
+
+    @property
+    def initial_weights(self) -> Mapping[str, Tensor] | None:
+        """The weights to build the engine with, or None for a branch. An optimizer may copy them when it is built."""
+        return self.source.weights.select(None) if self.source.state is None else None
+
+    def restore(self, engine: Trainable, stream: BlockStream, progress: Progress) -> None:
+        """Load a branch's weights, optimizer state and position, keeping this run's hyperparameters.
+
+        Raises:
+            CheckpointError: The state does not fit, or the optimizer cannot take a changed argument.
+        """
+        if (state := self.source.state) is None:
+            return
+        changes, origin = list_changes(self.config, self.source.config), self.source.origin
+        engine_state = dict(state["engine"])
+        if "matrices" in engine_state:  # the gossip graph may change
+            engine_state["matrices"] = engine.state_dict()["matrices"]
+        if "calibration" in engine_state and any(key.startswith(_GRADIENT_SCALE_KEYS) for key in changes):
+            engine_state["calibration"] = None
+        try:
+            options = list(_list_changed_options(engine, changes))
+            engine.load_state_dict(engine_state)
+            for optimizer, index, name, value in options:
+                (vars(optimizer) if index is None else optimizer.param_groups[index])[name] = value
+            if self._has_same_cache() and not any(key.startswith(_DATA_KEYS) for key in changes):
+                stream.check_state(state["loader"])  # keeps the length of a pass if the cache was extended
+        except CheckpointError as error:
+            raise CheckpointError(f"training.branch_from={origin.source}: {error}") from error
+        update = find_branch_update(self.inputs.plan, origin)
+        observed = update - (origin.update - state["progress"]["observed"])
+        progress.load_state_dict(state["progress"] | {"update": update, "observed": observed})
+        if "runtime.seed" not in changes:
+            restore_rng_state(state["rng"])
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines that introduce the source in the run's log."""
+        origin, changes = self.source.origin, list_changes(self.config, self.source.config)
+        if origin.kind == "init":
+            yield f"initial weights from {self.source.weights.path} (digest {origin.digest[:12]})"
+            return
+        yield f"branching from {self.source.weights.path} after update {origin.update} (digest {origin.digest[:12]})"
+        yield f"changed settings: {'; '.join(changes.values()) or 'none'}"
+        if not self._has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
+            yield f"the data or its order differs from the parent's; the branch skips its first {origin.targets} targets"
+
+    def _has_same_cache(self) -> bool:
+        weights, cache = self.source.weights, self.inputs.cache
+        return isinstance(weights, StoredWeights) and weights.header.cache_identity in {
+            cache.identity,
+            *cache.ancestors,
+        }
+
+
+def needs_source(config: RunConfig, run_dir: Path) -> bool:
+    """Check whether a run has a source and is about to start from it, instead of resuming or being skipped."""
+    if get_source(config.training) is None:
+        return False
+    with suppress(CheckpointError):  # a corrupt status is reported when the folder is locked
+        is_finished = (run_dir / CONFIG_FILE).exists() and read_status(run_dir)["state"] == "finished"
+        if is_finished and not config.training.extend:
+            return config.run.on_finished == "restart"
+    return not list_checkpoints(run_dir)
+
+
+def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Source | None = None) -> Start:
+    """Read a run's source, unless it is given, and check that the run can start from it. Nothing is written.
+
+    Raises:
+        UserError: The source is unusable, has changed since the config was composed, or does not fit the run.
+    """
+    kind, name = cast("Any", get_source(config.training))
+    source = source or read_source(kind, name)
+    subject, digest = f"training.{kind}_from={name}", source.origin.digest
+    if (expected := config.training.source_digest) is None:
+        raise ConfigError(f"{subject}: training.source_digest is null. Pass {subject} to compose(), which computes it.")
+    if digest != expected:
+        raise CheckpointError(
+            f"{subject}: its content has changed since this run was configured (training.source_digest: "
+            f"{expected[:12]} → {digest[:12]}). Name the original, or start a new run without training.source_digest. "
+            "An epoch checkpoint never changes."
+        )
+    location = replace(cast("Any", config.run), output_dir=str(run_dir.parent), name=run_dir.name or None)
+    check_source_fits(replace(cast("Any", config), run=location), source.origin, source.config)
+    start = Start(config, inputs, source)
+    if not start._has_same_cache():
+        _check_tokenizer(source, inputs.cache, subject)
+    if earlier := [run for run, other in find_runs_from(run_dir.parent, kind, name) if other.digest != digest]:
+        logger.warning(
+            f"{subject}: its content has changed since {earlier[0]} started from it, so this is a new run. To "
+            f"continue that run, use --resume {earlier[0]}"
+        )
+    return start
+
+
+def _check_tokenizer(source: Source, cache: TokenCache, subject: str) -> None:
+    """Raise DataError if the cache's token ids mean something else than the source's, and warn if that is unknown."""
+    record, expected = cache.manifest["tokenizer"], source.origin.tokenizer
+    if record is None and not expected:
+        return
+    if record and (record["origin"], record["revision"]) == (
+        expected.get("tokenizer"),
+        expected.get("tokenizer_revision"),
+    ):
+        return
+    try:
+        if record is None:
+            raise DataError(f"data.cache_dir={cache.path} has no tokenizer")
+        tokenizer = find_tokenizer(source.config, source.weights)
+    except UserError as error:
+        logger.warning(
+            f"{subject}: cannot check that the data has the source's tokenizer: {str(error).splitlines()[0]}"
+        )
+        return
+    if difference := find_id_difference(tokenizer, load_cached_tokenizer(cache.path, record)):
+        raise DataError(
+            f"{subject}: data.cache_dir={cache.path} has another tokenizer than the source ({difference}). Run "
+            "`llama-c4 prepare` with the same overrides, a new data.cache_dir and no data.tokenizer."
+        )
+
+
+def _list_changed_options(
+    engine: Trainable, changes: Mapping[str, str]
+) -> Iterator[tuple[torch.optim.Optimizer, int | None, str, Any]]:
+    """Yield (optimizer, group index or None for an attribute, name, value) for each changed optimizer setting.
+
+    Only a custom optimizer needs this: its `load_state_dict` restores the parent's hyperparameters.
+
+    Raises:
+        CheckpointError: An argument of a custom optimizer has changed, but it is unknown where the class keeps it.
+    """
+    if not isinstance(engine, SingleModelEngine):
+        return
+    optimizers: list[torch.optim.Optimizer] = getattr(engine.optimizer, "members", [engine.optimizer])
+    for key in (key for key in changes if key.startswith("optim.")):
+        _, is_argument, argument = key.partition(".init_args.")
+        name = argument.partition(".")[0] if is_argument else key.rpartition(".")[2]
+        is_found = False
+        for optimizer in optimizers:
+            for index, group in enumerate(optimizer.param_groups):
+                yield optimizer, index, LR_FACTOR, group.get(LR_FACTOR, 1.0)
+                if name in group:
+                    is_found = True
+                    yield optimizer, index, name, group[name]
+            if name in vars(optimizer):
+                is_found = True
+                yield optimizer, None, name, vars(optimizer)[name]
+        if is_argument and not is_found:
+            raise CheckpointError(
+                f"{changes[key]}: the optimizer has no group option or attribute {name}, so loading its state might "
+                "undo the change. Revert it, or use training.init_from to take only the weights."
+            )
