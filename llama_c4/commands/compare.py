@@ -29,6 +29,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_pool_code(parser)
     help_text = "compare only the results of `evaluate --tasks`, item by item; default: all tasks that the runs share"
     parser.add_argument("--tasks", nargs="*", action="extend", metavar="TASKS", help=help_text)
+    help_text = "compare the losses that `evaluate RUN data.cache_dir=FOLDER` has measured, such as on a test set"
+    parser.add_argument("--cache", type=Path, metavar="FOLDER", help=help_text)
     add_table_options(parser)
 
 
@@ -59,7 +61,9 @@ def run(args: Namespace) -> int:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
     if args.tasks is not None or any(map(holds_task_results, paths)):
         return _compare_only_tasks(args, paths)
-    final_losses = load_table(args, paths) or read_final_losses(paths, pool_code=args.pool_code)
+    if args.cache is not None and not all(path.is_dir() for path in paths):
+        raise ConfigError("--cache: applies only to run folders, not to a table. Remove the option.")
+    final_losses = load_table(args, paths) or read_final_losses(paths, pool_code=args.pool_code, cache_dir=args.cache)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
     comparison = compare(final_losses, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:
@@ -86,7 +90,9 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.table_formats import print_table
     from llama_c4.studies.task_comparison import build_comparison_table, compare_tasks
 
-    unused = [name for name in ("noise", *(field.name for field in fields(TableOptions))) if getattr(args, name)]
+    unused = [
+        name for name in ("noise", "cache", *(field.name for field in fields(TableOptions))) if getattr(args, name)
+    ]
     if flags := [f"--{name.replace('_', '-')}" for name in (*unused, *["tie"] * (args.tie != DEFAULT_TIE_MARGIN))]:
         raise ConfigError(f"{', '.join(flags)}: applies only to losses, not to tasks. Remove the option.")
     names = [name for word in args.tasks or () for name in word.split(",") if name]

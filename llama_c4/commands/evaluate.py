@@ -1,13 +1,14 @@
-"""`llama-c4 evaluate`: compute the validation loss of a checkpoint."""
+"""`llama-c4 evaluate`: compute the validation loss of a checkpoint, on its own or another token cache."""
 
 from __future__ import annotations
 
 import os
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from llama_c4.commands.command import (
     DEFAULT_OUTPUT_DIR,
@@ -28,6 +29,7 @@ from llama_c4.runtime.torch_import import fast_torch_import
 if TYPE_CHECKING:
     from llama_c4.checkpoint.weights import StoredWeights
     from llama_c4.config.schema import RunConfig
+    from llama_c4.data.cache import TokenCache
     from llama_c4.evaluation.validation import ValidationResult
     from llama_c4.evaluation.validator import Validator
     from llama_c4.launch.settings.schema import LaunchConfig
@@ -59,8 +61,8 @@ def run(args: Namespace) -> int:
     """Print each checkpoint's loss, and record it in the run folder if that is writable.
 
     Raises:
-        CheckpointError: The checkpoint does not exist, or was trained on a different token cache.
-        DataError: The cache is missing or corrupt.
+        CheckpointError: The checkpoint does not exist, or its training cache was replaced.
+        DataError: The cache is missing or corrupt, or its tokenizer gives other ids than the model's.
         ConfigError: An override is invalid.
     """
     task_options = read_task_options(args)
@@ -81,14 +83,16 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
     with fast_torch_import():
         from llama_c4.launch.clusters import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
+        from llama_c4.run.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.inference import INSPECTION_OVERRIDES, open_run
 
-    local_overrides = None if load_cluster(args.on).is_local else [*overrides, *INSPECTION_OVERRIDES]
+    cache_overrides, run_overrides = split_cache_overrides(overrides)
+    local_overrides = None if load_cluster(args.on).is_local else [*run_overrides, *INSPECTION_OVERRIDES]
     units = []
     for path in paths:
-        run = open_run(path, overrides, local_overrides=local_overrides, trust_code=args.trust_code)
+        run = open_run(path, run_overrides, local_overrides=local_overrides, trust_code=args.trust_code)
         run.take(args.worker)  # load the weights and build the validator now, to fail before submitting
-        _build_validator(run)
+        _build_validator(run, open_evaluation_cache(run, cache_overrides)[0])
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
         arguments |= {"trust_code": True} if args.trust_code else {}  # jobs are identified by their arguments
         units.append(WorkUnit(label=str(run.path), call=f"{__name__}:evaluate", arguments=arguments, reads=run.path))
@@ -97,12 +101,14 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
     )
 
 
-def _build_validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda: False) -> Validator:
+def _build_validator(
+    run: LoadedRun, cache: TokenCache, stop_requested: Callable[[], bool] = lambda: False
+) -> Validator:
     from llama_c4.evaluation.validator import Validator
 
     return Validator(
-        run.cache,
-        run.config.evaluation,
+        cache,
+        replace(cast("Any", run.config.evaluation), sampled_train_tokens=None),  # the cache may have no training split
         context_length=run.config.model.context_length,
         runtime=run.runtime,
         stop_requested=stop_requested,
@@ -122,15 +128,20 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     """
     with fast_torch_import():
         from llama_c4.checkpoint.validation_sums import write_validation_sums
+        from llama_c4.config.compose import parse_config
         from llama_c4.data.preparation.progress import PreparationDisplay
         from llama_c4.evaluation.probe import ValidationScope, summarize_validation, validate_workers
         from llama_c4.metrics.records import to_strict
+        from llama_c4.results.other_caches import get_results_folder
         from llama_c4.run.build import select_validated_models
+        from llama_c4.run.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.inference import open_run
-        from llama_c4.runtime.atomic_io import append_json_line
+        from llama_c4.runtime.atomic_io import append_json_line, make_folder
 
-    run = open_run(Path(path), overrides, trust_code=trust_code)
-    config, cache, checkpoint = run.config, run.cache, run.state  # `state` is None for a weights-only file
+    cache_overrides, run_overrides = split_cache_overrides(overrides)
+    run = open_run(Path(path), run_overrides, trust_code=trust_code)
+    cache, is_own_cache = open_evaluation_cache(run, cache_overrides)
+    config, checkpoint = run.config, run.state  # `state` is None for a weights-only file
     evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
     validated_models = (
         ValidationScope() if checkpoint is None else select_validated_models(config.topology, config.evaluation)
@@ -147,7 +158,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         display.update(tokens=tokens, fraction=tokens / total_tokens)
         return False
 
-    validator = _build_validator(run, begin_batch)
+    validator = _build_validator(run, cache, begin_batch)
     validate = validator.evaluate_subset if is_subset else validator.evaluate_full_split
 
     def compute_loss(worker_index: int | None) -> ValidationResult:
@@ -163,11 +174,20 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         result["worker"] = worker
     scope = "subset" if is_subset else "full"
     line = _format_result(result, run.path, "weights only" if checkpoint is None else str(checkpoint.position), scope)
+    if cache_overrides:
+        line += f" of {cache.path}" + (", the training cache" if is_own_cache else "")
     print(line, flush=True)
     if evaluations_file is not None and checkpoint is not None:
         record = _build_record(result, checkpoint, config, scope, cache.identity)
+        if not is_own_cache:
+            record["cache_dir"] = str(cache.path)
+            evaluations_file = get_results_folder(evaluations_file.parent, cache) / EVALUATIONS_FILE
+            make_folder(evaluations_file.parent.parent)
+            make_folder(evaluations_file.parent)
         append_json_line(evaluations_file, to_strict(record))
-        if model_result is not None and worker is None and not is_subset:
+        trained = parse_config(checkpoint.header.config, source=checkpoint.path)
+        has_own_length = validator.context_length == (trained.evaluation.context_length or trained.model.context_length)
+        if model_result is not None and worker is None and not is_subset and has_own_length:
             write_validation_sums(evaluations_file.parent, checkpoint.position.update, model_result.sums)
     return line
 
@@ -217,6 +237,7 @@ COMMANDS = [
         [
             "llama-c4 evaluate outputs/demo",
             "llama-c4 evaluate outputs/demo/final.pt --subset",
+            "llama-c4 evaluate outputs/demo data.cache_dir=outputs/caches/test",
             "llama-c4 evaluate outputs/demo --tasks blimp,lambada_openai,arc_easy",
             "llama-c4 evaluate outputs/demo evaluation.batch_size=8 runtime.device=cpu",
             "llama-c4 evaluate outputs/a outputs/b hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",

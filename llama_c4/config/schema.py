@@ -181,8 +181,8 @@ class SpeedrunConfig:
 
     name: Literal["speedrun"] = recipe()
     """Model architecture. Select it with model=CHOICE."""
-    vocab_size: int = recipe(gt=1, le=65_536)
-    """Vocabulary size (V). Token ids are stored as uint16."""
+    vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
+    """Vocabulary size (V): the rows of the embedding. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0)
     """Sequence length (T): the number of prediction targets per training sequence of packed documents. segment_cap
     applies only to sequences up to this length."""
@@ -602,7 +602,7 @@ class _DataBase:
     shuffle_group_size: int | None = recipe(gt=0)
     """Loader v2: number of consecutive shards whose blocks are shuffled together. null with v1."""
     buffer_size_mib: int | None = recipe(gt=0)
-    """Loader v1: size of a shuffled range, in MiB. null with v2."""
+    """Loader v1: size of a shuffled range, in MiB at two bytes per token. null with v2."""
     prefetch: bool = machine()
     """Loader v2: prefetch the next group of shards in a background thread."""
     fixed_tokens: int | None = recipe(gt=0, before=None)
@@ -617,7 +617,7 @@ class _DataBase:
     """Shuffle the blocks (training sequences) within each shard group, range or pass. false reads them in cache order.
     """
     shard_tokens: int = recipe(gt=1)
-    """Tokens per shard file of the cache (uint16, two bytes each)."""
+    """Tokens per shard file of the cache (two bytes each, or four with more than 65,536 vocabulary entries)."""
     prepare_processes: int | None = machine(gt=0)
     """Number of processes that prepare the cache. null uses all available cores."""
 
@@ -627,11 +627,12 @@ class _TextData(_DataBase):
     """Settings shared by text sources: the tokenizer, document shuffling and the amount of data to prepare."""
 
     tokenizer: str = recipe(min_length=1)
-    """Tokenizer: `train` (train a byte-level BPE on the corpus), a path to a tokenizer.json, or a Hugging Face Hub
-    name.
+    """Tokenizer: `train` (train a byte-level BPE on the corpus), a Hugging Face Hub name, a tokenizer.json or its
+    folder, or a run folder. It determines the defaults of tokenizer_revision, eos_token and model.vocab_size.
     """
     tokenizer_revision: str | None = recipe()
-    """Commit hash of the tokenizer's Hub repository. null for a local or trained tokenizer."""
+    """Commit hash of the tokenizer's Hub repository. A branch, a tag or null (`main`) is replaced by its commit. null
+    for a local or trained tokenizer."""
     eos_token: str = recipe(min_length=1)
     """End-of-sequence (EOS) token, appended to every document."""
     train_tokens: int | None = machine(gt=0)
@@ -711,7 +712,8 @@ class FilesConfig(_TextData):
     name: Literal["files"] = recipe()
     """Data source. Select it with data=CHOICE."""
     files: str | None = machine(min_length=1)
-    """Training text: a directory (searched recursively), a file or a glob."""
+    """Training text: a directory (searched recursively), a file or a glob. null prepares only validation_files, for
+    evaluation."""
     validation_files: str | None = machine(min_length=1)
     """Validation text. null uses the files named as validation data, or else holds out some of the documents."""
     holdout_every: int = recipe(gt=1)
@@ -770,7 +772,7 @@ class TokenFilesConfig(_DataBase):
     """Directory, file or glob of validation token files. null uses the files named as validation data."""
     raw_tokens: bool = recipe(before=False)
     """Read files without a header as uint16 tokens. nanoGPT's train.bin and val.bin do not need this."""
-    document_begin: int | None = recipe(ge=0, lt=65536)
+    document_begin: int | None = recipe(ge=0, lt=MAX_VOCAB_SIZE)
     """Id of the token that separates documents. null if there is none."""
     longest_document: int | None = recipe(gt=0)
     """Sequence packing: maximum tokens kept per document. If set, documents are truncated and packed into sequences.

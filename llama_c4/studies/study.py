@@ -18,6 +18,7 @@ from llama_c4.checkpoint.validation_sums import read_validation_sums
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
+from llama_c4.data.cache import TokenCache
 from llama_c4.metrics import formatting
 from llama_c4.metrics.records import Record
 from llama_c4.results.corpus import group_by_corpus
@@ -28,6 +29,7 @@ from llama_c4.results.final_losses import (
     group_by_recipe,
     list_pooling_warnings,
 )
+from llama_c4.results.other_caches import get_results_folder, select_cache_losses
 from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.results.sources import get_seeds
 from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
@@ -110,12 +112,13 @@ class LossTable:
         return self.losses, self.noise
 
 
-def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> LossTable:
+def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None) -> LossTable:
     """Read the final losses of the finished runs in the given folders.
 
     Runs that differ only in their seeds (and with `pool_code`, in their user code) form a configuration. If there is
     only one configuration and a seed occurs in several folders, the folders are compared with each other. If no
-    configuration has two seeds, the variance is estimated from the other runs in the same parent folders.
+    configuration has two seeds, the variance is estimated from the other runs in the same parent folders. With
+    `cache_dir`, the losses are those that `llama-c4 evaluate` has measured on that token cache.
 
     Raises:
         CheckpointError: There is nothing to compare, or the losses are not comparable.
@@ -124,7 +127,11 @@ def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> Loss
     if empty := [path for path, runs in zip(paths, runs_by_path, strict=True) if not runs]:
         raise CheckpointError(f"{empty[0]} contains no run folder. Pass a folder with a config.yaml, or its parent.")
     runs = merge_runs((run for group in runs_by_path for run in group), pool_code=pool_code)
-    _check_same_validation_split(runs)
+    if (cache := None if cache_dir is None else TokenCache.open(cache_dir)) is None:
+        _check_same_validation_split(runs)
+    else:
+        runs = select_cache_losses(runs, cache)
+        runs_by_path = [select_cache_losses(group, cache) for group in runs_by_path]
     scope = _choose_scope(runs)
     warnings = _describe_unfinished_runs(runs, scope)
     runs = [run for run in runs if _get_final_loss(run, scope) is not None]
@@ -152,6 +159,9 @@ def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False) -> Loss
             name = recipe.label or "the recipe"
             warnings.append(f"{name} has runs with different losses for seed {', '.join(repeated)}; using the first")
     table = _build_loss_table(recipes, scope, warnings)
+    if cache is not None:
+        noise = _read_evaluation_noise(recipes[0], recipes[1], cache=cache) if len(recipes) == 2 else None
+        return replace(table, source=f"whole validation split of {cache.path}", evaluation_noise=noise)
     if scope == "subset" or any(len(group) > 1 for group in table.losses.values()):
         return table
     return replace(table, noise=_estimate_noise_from_siblings(paths, runs), noise_source="in the same folder")
@@ -218,8 +228,11 @@ def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: lis
     )
 
 
-def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns) -> EvaluationNoise | None:
-    sums = [[read_validation_sums(run.path, run.update or 0) for run in recipe.runs] for recipe in (a, b)]
+def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns, *, cache: TokenCache | None = None) -> EvaluationNoise | None:
+    def locate(run: RunSummary) -> Path:
+        return run.path if cache is None or run.final_loss is not None else get_results_folder(run.path, cache)
+
+    sums = [[read_validation_sums(locate(run), run.update or 0) for run in recipe.runs] for recipe in (a, b)]
     sums_a, sums_b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
     return (
         estimate_evaluation_noise(sums_a, sums_b) if [len(sums_a), len(sums_b)] == [len(a.runs), len(b.runs)] else None

@@ -22,7 +22,7 @@ _RESERVED_NAMES = {
     *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, *STEP_FOLDERS)),
     *(f"{name}.json" for name in ("best", "environment", "result", "samples", "status")),
     *(f"{name}.jsonl" for name in ("evaluations", "lineage", "metrics")),
-    *(".lock", "code", "config.yaml", "dynamics", "final.pt", "run.log", "tasks", "validation_sums"),
+    *(".lock", "code", "config.yaml", "dynamics", "final.pt", "other_caches", "run.log", "tasks", "validation_sums"),
 }
 
 
