@@ -105,7 +105,7 @@ class _FieldReader:
         if type(value) is int and value > 0:
             return value
         self.reject(name, "expected an integer > 0")
-        return 2  # lets the remaining checks run
+        return 2**20  # lets the remaining checks run without consequential errors
 
     def read_number(self, name: str) -> float:
         value = self.values.get(name)
