@@ -127,7 +127,7 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
     if enclosing_run is not None:
         raise CheckpointError(
             f"--resume={folder}: expected a run folder, because a run resumes from its latest checkpoint. "
-            f"Use --resume {enclosing_run}"
+            f"Use --resume {enclosing_run}, or start a new run from this checkpoint with training.branch_from={folder}"
         )
     with report_errors_on_rank_zero():
         config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *overrides])

@@ -47,9 +47,9 @@ class Components:
         """Register another component that a checkpoint may lack."""
         self._observers[f"{OBSERVER_PREFIX}{name}"] = component
 
-    def collect(self) -> dict[str, Any]:
-        """Return component name → state dict. The tensors are not copied."""
-        components = self._components | self._observers
+    def collect(self, *, observers: bool = True) -> dict[str, Any]:
+        """Return component name → state dict, with or without the observers. The tensors are not copied."""
+        components = self._components | (self._observers if observers else {})
         return {name: component.state_dict() for name, component in components.items()} | {RNG_KEY: get_rng_state()}
 
     def restore(self, path: Path, checkpoint: Checkpoint) -> None:

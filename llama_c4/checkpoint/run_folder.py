@@ -2,6 +2,7 @@
 
     .lock              held by the training process (runtime/folder_lock.py)
     config.yaml        the resolved, self-contained config
+    origin.json        the source of a run that did not start from random weights (origin.py)
     environment.json   software versions, hardware and code version of the latest attempt
     status.json        the run's current state and its run id
     lineage.jsonl      one line per attempt: host, process, loaded checkpoint and changed machine settings
@@ -349,10 +350,21 @@ def _check_recipe(path: Path, differences: Sequence[str], *, extend: bool, can_e
         if non_budget or not can_extend(path / CONFIG_FILE)
         else ", or set training.extend=true to resume with the larger budget"
     )
+    if non_budget or not hint:
+        hint += _format_branch_hint(path, differences)
     raise CheckpointError(
         f"{path} holds a run with a different recipe (saved → requested):{listed}\n"
         f"Revert these settings, or choose another run.name{hint}"
     )
+
+
+def _format_branch_hint(path: Path, differences: Sequence[str]) -> str:
+    """Suggest a branch, if the run has a checkpoint and its model and source are unchanged."""
+    if not list_checkpoints(path) or any(
+        entry.startswith(("model.", "training.source_digest")) for entry in differences
+    ):
+        return ""
+    return f". To continue from its checkpoint with these settings, start a new run with training.branch_from={path}"
 
 
 def _describe_finished_run(path: Path) -> str:

@@ -139,6 +139,12 @@ class CheckpointStore:
         self._saved_at = self._clock()
         return path
 
+    def save_start(self, progress: Progress, observer_states: Mapping[str, Any]) -> Path:
+        """Save a recovery checkpoint before the observers have started, with the given states in place of theirs."""
+        with self._blocking_save():
+            state_dicts = self._components.collect(observers=False) | dict(observer_states)
+            return self._write_recovery(_to_position(progress), state_dicts)
+
     def _write_recovery(self, position: Position, state_dicts: Mapping[str, Any]) -> Path:
         path = get_recovery_path(self._dir, position)
         # Replace any checkpoint at the same position, because evaluations may have run since it was saved.

@@ -240,6 +240,12 @@ class RunLogger:
         self._last_elapsed_seconds = state["last_elapsed_seconds"]
         self._best.load_state_dict(state["best"])
 
+    def continue_window(self, state: dict[str, Any]) -> None:
+        """Take only the unfinished logging window from another run's `state_dict`, as a branch of that run does."""
+        self._window.load_state_dict(state["window"])
+        self._last_training_seconds = state["last_training_seconds"] - state["clock"]["training_seconds"]
+        self._last_elapsed_seconds = state["last_elapsed_seconds"] - state["clock"]["elapsed_seconds"]
+
 
 def _compute_throughput(num_tokens: int, seconds: float) -> float | None:
     return num_tokens / seconds if seconds > 0 else None

@@ -13,9 +13,12 @@ from typing import Any, cast, final
 
 import torch
 
+from llama_c4.checkpoint.components import OBSERVER_PREFIX
+from llama_c4.checkpoint.origin import get_source, write_origin
+from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.validation_sums import write_validation_sums
-from llama_c4.config.errors import DivergedError, TrainingError, UserError
+from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.evaluation.probe import run_final_validation
@@ -38,6 +41,7 @@ from llama_c4.run.optimizer_checks import describe_optimizer
 from llama_c4.run.probes import SharedContext, Trainable, build_probes
 from llama_c4.run.samples import write_samples
 from llama_c4.run.shared_trunk import TrunkSharing
+from llama_c4.run.sources.start import Start
 from llama_c4.run.startup_summary import describe_run
 from llama_c4.run.storage import (
     build_checkpoint_header,
@@ -114,6 +118,7 @@ class Run:
         phase: Phase | None = None,
         recorder: Recorder | None = None,
         standalone: bool = False,
+        start: Start | None = None,
     ) -> None:
         """Set up logging, checkpointing and callbacks.
 
@@ -126,12 +131,15 @@ class Run:
             phase: Excludes checkpoint saves from the training time. None uses the `phase` method of this run's logger.
             recorder: Measures training dynamics, such as gradient statistics, and is checkpointed with the run.
             standalone: True if this is the command's only run.
+            start: The source of a new run that does not start from random weights.
         """
         self.config, self.shared, self.folder = config, shared, folder
         self.plan, self.cache, self.runtime, self.stop = shared.plan, shared.cache, shared.runtime, shared.stop
         self.stream, self.engine, self.validator = stream, engine, shared.validator
         self.progress, self.recorder = Progress(), recorder
-        self._is_finished = False
+        self._is_finished, self._start = False, start
+        if start is not None:
+            write_origin(folder.path, start.source.origin)
         if recorder is not None:
             cast("SyncEngine", engine).observer = recorder
         self.environment = describe_environment(self.runtime)
@@ -217,10 +225,29 @@ class Run:
         """Load the latest checkpoint, if any, and broadcast its path to the other ranks."""
         if (trunk := self.trunk.load()) is not None:
             self.trunk.adopt(trunk)
-        self.checkpoint_loader.load_latest()
+        if (path := self.start_from_source()) is None:
+            self.checkpoint_loader.load_latest()
         loaded_checkpoint = self.checkpoint_loader.loaded
-        self.runtime.ranks.broadcast(ResumePoint(None if loaded_checkpoint is None else loaded_checkpoint.path))
+        self.runtime.ranks.broadcast(ResumePoint(path if loaded_checkpoint is None else loaded_checkpoint.path))
         self.begin()
+
+    def start_from_source(self) -> Path | None:
+        """Give a run without checkpoints the state of its source, if any, and return the checkpoint that saves it."""
+        start, self._start = self._start, None
+        if get_source(self.config.training) is None or list_checkpoints(self.folder.path):
+            return None
+        if start is None:
+            raise CheckpointError(f"{self.folder.path}: its checkpoints vanished; run the same command again")
+        start.restore(self.engine, self.stream, self.progress)
+        observer_states, name = {}, OBSERVER_PREFIX + CALLBACKS_COMPONENT
+        if (state := start.source.state) is not None:
+            self.logger.continue_window(state["logger"])
+            if self.callbacks is not None and name in state:
+                self.callbacks.load_state_dict(state[name])
+                observer_states[name] = state[name]
+        for message in start.describe():
+            self.logger.message(message)
+        return self.store.save_start(self.progress, observer_states)
 
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None:
         """Check that a full-batch run is reproducible, and broadcast the scales of its gradient accumulator."""

@@ -43,6 +43,7 @@ from llama_c4.run.lifecycle import Run, translate_oom_error
 from llama_c4.run.memory_fit import apply_settings, check_memory
 from llama_c4.run.probes import SharedContext, build_shared_context
 from llama_c4.run.shared_trunk import predict_start
+from llama_c4.run.sources.start import Start, needs_source, open_start
 from llama_c4.run.storage import claim_run_folder
 from llama_c4.run.train import run_training
 from llama_c4.runtime.seeding import seed_global_generators
@@ -184,6 +185,7 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         packed_config, runtime = set_up_run(packed_config, folder=run_folder(configs[0]))
         check_tuning(configs[0], runtime)
         check_memory(packed_config, runtime)
+        starts = _open_starts(configs, inputs)
         seed_global_generators(require_scalar(configs[0].runtime.seed))
         streams_by_seed: dict[int, BlockStream] = {}
         for config in configs:
@@ -199,6 +201,7 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
             runtime,
             plan,
             lrs=lambda largest, update: [schedule(update) for schedule in lr_schedules],
+            weights=next((start.initial_weights for start in starts.values()), None),
         )
         if isinstance(engine, GraphedEngine):
             engine.graph_runner.log = lambda text: logger.warning(text.removeprefix("warning: "))
@@ -215,9 +218,28 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         for worker, (job, stream, folder, clock) in enumerate(zip(jobs, streams, folders, clocks, strict=True)):
             display = None if pack_console is None else pack_console.lane(job.label)
             lane = Lane(engine, worker)
-            run = Run(job.config, shared, stream, lane, folder, clock, display=display, phase=pack.phase)
+            run = Run(
+                job.config,
+                shared,
+                stream,
+                lane,
+                folder,
+                clock,
+                display=display,
+                phase=pack.phase,
+                start=starts.pop(worker, None),
+            )
             pack.add(job.label, run, lane)
         return pack.execute(SeparateStreams(streams))
+
+
+def _open_starts(configs: Sequence[RunConfig], inputs: RunInputs) -> dict[int, Start]:
+    """Map the lane of each run that starts from a source to its start. The runs of a pack have the same source."""
+    starts: dict[int, Start] = {}
+    for lane, config in enumerate(configs):
+        if needs_source(config, folder := run_folder(config)):
+            starts[lane] = open_start(config, inputs, folder, next((start.source for start in starts.values()), None))
+    return starts
 
 
 @final
@@ -305,9 +327,12 @@ class _Pack:
     def _restore(self, progress: Progress) -> None:
         """Load all lanes from the latest position at which each has a valid checkpoint, or start from scratch."""
         self._adopt_trunks()
+        start_checkpoints = [member.run.start_from_source() for member in self._active]
         positions = [set(index_checkpoints(member.run.folder.path)) for member in self._active]
         common_positions = set.intersection(*positions)
-        while common_positions:
+        if all(start_checkpoints):
+            progress.load_state_dict(self._active[0].run.progress.state_dict())
+        while common_positions and not all(start_checkpoints):
             if all(member.run.checkpoint_loader.load_at(max(common_positions)) for member in self._active):
                 progress.load_state_dict(self._active[0].run.progress.state_dict())
                 progress.observed = min(member.run.progress.observed for member in self._active)

@@ -209,13 +209,14 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
     last_extensible = max_tokens_for_extension(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
     )
+    hint = "start a new run from a checkpoint before the decay, with training.branch_from=CHECKPOINT"
     if last_extensible is None:
-        return f"every learning rate of lr_schedule={config.lr_schedule.name} depends on the budget"
+        return f"every learning rate of lr_schedule={config.lr_schedule.name} depends on the budget; {hint}"
     consumed = position.sequences * config.model.context_length
     if consumed > last_extensible:
         return (
             f"the learning-rate decay began after {last_extensible} targets, and the checkpoint is at {consumed}; "
-            "resume from an earlier checkpoint"
+            f"{hint}"
         )
     return None
 

@@ -31,12 +31,14 @@ from llama_c4.run.loggers import check_loggers
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.model_checks import check_custom_model
 from llama_c4.run.probes import build_dynamics_recorder, build_shared_context
+from llama_c4.run.sources.start import needs_source, open_start
 from llama_c4.run.storage import claim_run_folder
 from llama_c4.runtime.distributed import DistributedStop, init_distributed
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
 from llama_c4.runtime.torchrun_env import read_rank_info, wait_for_rank_zero_error
 from llama_c4.runtime.user_code.snapshot import list_targets
+from llama_c4.training_plan import Progress
 
 logger = get_logger(__name__)
 
@@ -102,13 +104,18 @@ def run_training(
             with scratch_job(hydra_job):
                 runtime = check_custom_model(config, runtime)
                 check_extensions(config)
+        # Only rank 0 reads the source. The other ranks load the checkpoint that it then saves.
+        start = open_start(config, inputs, run_dir) if ranks.is_rank_zero and needs_source(config, run_dir) else None
+        weights = None if start is None else start.initial_weights
         seed = broadcast_to_workers(config.runtime.seed, 1)[0]
         seed_global_generators(seed)
         stream = build_training_stream(config, cache, plan, runtime)
         stack.callback(stream.close)
         has_user_code = any(key.startswith(("model", "optim")) for key in target_keys)
         with scratch_job(hydra_job) if has_user_code else nullcontext():
-            engine = build_engine(config, runtime, plan)
+            engine = build_engine(config, runtime, plan, weights=weights)
+            if start is not None:  # a trial, so that a state that does not fit leaves no run folder
+                start.restore(engine, stream, Progress())
         if target_keys and ranks.size > 1:
             expected = ranks.broadcast(list_training_digests([config]))
             check_same_code(config, expected, reason="rank 0 imported it. Start again in a new process.")
@@ -124,16 +131,27 @@ def run_training(
             del engine
             gc.collect()
             seed_global_generators(seed)
-            engine = build_engine(config, runtime, plan)
+            engine = build_engine(config, runtime, plan, weights=weights)
         if folder is None:
             return run_follower(config, shared, stream, engine, run_dir)
         display = build_display(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets
         )
         recorder = build_dynamics_recorder(config, shared, stream, engine, run_dir, clock)
-        return Run(
-            config, shared, stream, engine, folder, clock, display=display, recorder=recorder, standalone=standalone
-        ).execute()
+        run = Run(
+            config,
+            shared,
+            stream,
+            engine,
+            folder,
+            clock,
+            display=display,
+            recorder=recorder,
+            standalone=standalone,
+            start=start,
+        )
+        del start, weights  # free the source's tensors once the run has loaded them
+        return run.execute()
 
 
 def run_local_rank() -> int:

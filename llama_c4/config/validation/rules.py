@@ -231,7 +231,7 @@ def check_extension(config: RunConfig) -> Iterator[str]:
     if not isinstance(schedule, (ConstantConfig, WsdConfig)):
         yield (
             f"{prefix} the decay of lr_schedule={schedule.name} depends on the budget. "
-            "Select lr_schedule=wsd or constant."
+            "Select lr_schedule=wsd or constant, or start a new run from a checkpoint with training.branch_from."
         )
     if not isinstance(schedule, CustomScheduleConfig) and schedule.warmup_fraction is not None:
         yield (

@@ -187,7 +187,7 @@ def _has_same_data(config: DictConfig, values: Mapping[str, Any], chosen: Collec
 
 
 def _inherit_tokenizer(config: DictConfig, origin: Origin, chosen: Collection[str]) -> set[str]:
-    """Select the source's tokenizer, unless the user has chosen a tokenizer or a prepared cache. Return the keys set."""
+    """Select the source's tokenizer, unless the user has chosen one or a prepared cache. Return the new keys."""
     data = resolve_settings(config.data, prefix="data.")[0]
     cache_dir, source_data = Path(str(data.get("cache_dir"))).expanduser(), origin.config["data"]
     is_prepared = (cache_dir / MANIFEST_FILE).is_file()

@@ -125,7 +125,7 @@ def _read_state(weights: Weights, config: RunConfig) -> dict[str, Any]:
 
 
 def compute_digest(content: Any) -> str:
-    """Compute the SHA-256 (hex) of nested tensors and plain values, independently of their file format and key order."""
+    """Compute the SHA-256 (hex) of nested tensors and plain values, whatever their file format and key order."""
     hasher = hashlib.sha256()
 
     def add(value: Any) -> None:

@@ -14,6 +14,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.origin import find_runs_from, get_source
 from llama_c4.checkpoint.paths import CONFIG_FILE, list_checkpoints
 from llama_c4.checkpoint.run_folder import read_status
@@ -26,6 +27,7 @@ from llama_c4.data.tokenization.same_ids import find_id_difference
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.optim.group_lrs import LR_FACTOR
+from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.probes import Trainable
@@ -92,7 +94,18 @@ class Start:
         yield f"branching from {self.source.weights.path} after update {origin.update} (digest {origin.digest[:12]})"
         yield f"changed settings: {'; '.join(changes.values()) or 'none'}"
         if not self._has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
-            yield f"the data or its order differs from the parent's; the branch skips its first {origin.targets} targets"
+            yield f"the data order differs from the parent's; its first {origin.targets} targets are skipped"
+        if any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
+            decay_start = max_tokens_for_extension(
+                self.config.lr_schedule,
+                batch_tokens=self.config.training.batch_tokens,
+                total_targets=self.inputs.plan.total_targets,
+            )
+            if decay_start is not None and decay_start < origin.targets:
+                yield (
+                    f"warning: the learning-rate decay begins after {decay_start} targets, before the branch point at "
+                    f"{origin.targets}. For the whole decay, raise the budget or lower lr_schedule.decay_fraction."
+                )
 
     def _has_same_cache(self) -> bool:
         weights, cache = self.source.weights, self.inputs.cache
@@ -158,9 +171,8 @@ def _check_tokenizer(source: Source, cache: TokenCache, subject: str) -> None:
             raise DataError(f"data.cache_dir={cache.path} has no tokenizer")
         tokenizer = find_tokenizer(source.config, source.weights)
     except UserError as error:
-        logger.warning(
-            f"{subject}: cannot check that the data has the source's tokenizer: {str(error).splitlines()[0]}"
-        )
+        reason = str(error).splitlines()[0]
+        logger.warning(f"{subject}: cannot check that the data has the source's tokenizer: {reason}")
         return
     if difference := find_id_difference(tokenizer, load_cached_tokenizer(cache.path, record)):
         raise DataError(
