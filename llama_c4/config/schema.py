@@ -909,8 +909,8 @@ class RescueConfig:
 @frozen
 class TrainingConfig:
     tokens_per_parameter: float | None = recipe(gt=0)
-    """Token budget, in targets per unique parameter. A Llama's untied output head is not counted. Set exactly one of
-    tokens_per_parameter, total_tokens and total_updates.
+    """Token budget, in targets per unique parameter. A Llama's untied output head and QK-norm scales are not counted.
+    Set exactly one of tokens_per_parameter, total_tokens and total_updates.
     """
     total_tokens: int | None = recipe(gt=0)
     """Token budget, in targets (predicted tokens)."""
