@@ -37,6 +37,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
     skip_benchmark_lookup,
 )
 from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.launch.sweeps.trunk_plan import TrunkPlan, find_queued_trunks, plan_trunks
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.profiling.protocol import TimingProtocol
@@ -72,6 +73,7 @@ class Workload:
         outputs: The directory whose finished runs provide throughputs for the forecast.
         cluster: The launcher that would queue the jobs; None if this process would train them.
         stages: The stages that the launcher would receive.
+        trunks: The WSD trunks that the runs of a sweep or a single run would share.
     """
 
     runs: Mapping[str, Sequence[ForecastRun]]
@@ -79,6 +81,7 @@ class Workload:
     outputs: Path
     cluster: str | None = None
     stages: Sequence[Stage] = ()
+    trunks: TrunkPlan | None = None
 
     @property
     def is_local(self) -> bool:
@@ -144,6 +147,7 @@ def run_preflight(
         lookup_benchmark=(lambda config: _read_benchmark(config, records))
         if workload.is_local
         else skip_benchmark_lookup,
+        trunks=workload.trunks,
     )
     if workload.is_local:
         stage_forecasts = [
@@ -187,7 +191,9 @@ def _plan_run(overrides: Sequence[str]) -> Workload:
     build_run_plan(config)
     check_user_code(config)
     job = Job(0, tuple(overrides), "run", config)
-    return Workload(runs={"run": [job]}, num_jobs={"run": 1}, outputs=Path(config.run.output_dir))
+    return Workload(
+        runs={"run": [job]}, num_jobs={"run": 1}, outputs=Path(config.run.output_dir), trunks=plan_trunks([config])
+    )
 
 
 def _plan_sweep(overrides: Sequence[str]) -> Workload:
@@ -195,11 +201,14 @@ def _plan_sweep(overrides: Sequence[str]) -> Workload:
     sweep = read_sweep(list(overrides))
     jobs = [job for job in sweep.jobs if not is_done(job.config)]
     launch = [] if sweep.launch is None else [sweep.launch]
+    cluster = None if sweep.launch is None else sweep.launcher
+    queued = [] if cluster is None else find_queued_trunks(jobs, on=cluster)
     return Workload(
         runs={SWEEP_STAGE_NAME: jobs},
         num_jobs={SWEEP_STAGE_NAME: len(jobs)},
         outputs=Path(sweep.jobs[0].config.run.output_dir),
-        cluster=None if sweep.launch is None else sweep.launcher,
+        cluster=cluster,
+        trunks=plan_trunks([job.config for job in jobs], queued=queued),
         stages=[
             Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=resources)
             for resources in launch

@@ -22,6 +22,7 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import build_job_environment, find_temporary_cache_variables, limit_threads
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, set_final_state
+from llama_c4.launch.job_order import JobRef, find_last_stage, read_predecessors
 from llama_c4.launch.local_gpus import build_gpu_environment, list_visible_gpus
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_stages, read_manifest
 from llama_c4.launch.monitor import StatusLogger
@@ -154,8 +155,11 @@ class _Queue:
             job_statuses = read_statuses(self._folder, self._stages, is_alive=_is_alive)
             stage_statuses = [s for s in job_statuses if s.stage == stage.name]
             blocker = find_blocker(stage, job_statuses)  # why a failed dependency blocks the stage, if one does
+            waiting = self._list_waiting(stage, stage_statuses)
             for status in stage_statuses:
                 if status.state != "pending" or (stage.name, status.slot) in self._list_live_children():
+                    continue
+                if status.slot in waiting:
                     continue
                 if blocker:
                     end_pending_job(self._folder, status, "cancelled", blocker)
@@ -164,6 +168,15 @@ class _Queue:
                     if not free_devices:
                         return
                     self._start(stage, status.slot, free_devices[0])
+
+    def _list_waiting(self, stage: Stage, stage_statuses: Sequence[SlotStatus]) -> set[int]:
+        """List the jobs whose predecessor (see job_order.py) is running or will start."""
+        predecessors, own_folder = read_predecessors(self._folder, stage.name), self._folder.resolve()
+        active = {JobRef(own_folder, s.slot) for s in stage_statuses if s.state in ("pending", "running")}
+        for folder in {job.folder for job in predecessors.values()} - {own_folder}:
+            if (other_stage := find_last_stage(folder, stage.name)) is not None:
+                active |= {JobRef(folder, slot) for slot in LocalCluster().find_active(folder, other_stage)}
+        return {slot for slot, job in predecessors.items() if job in active}
 
     def _reap_processes(self) -> None:
         """Reap exited processes. A job that died before writing a record is marked as failed, not restarted."""

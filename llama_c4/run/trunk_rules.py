@@ -64,7 +64,7 @@ class Trunk:
 
     def precedes(self, other: Trunk) -> bool:
         """Check whether `other` belongs to a run of the same recipe with a larger budget."""
-        return self.recipe == other.recipe and self.total_targets < other.total_targets
+        return self.recipe == other.recipe and self.total_targets < other.total_targets and self.update <= other.update
 
     def to_json(self) -> dict[str, Any]:
         return dataclasses.asdict(self)

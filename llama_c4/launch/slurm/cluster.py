@@ -18,6 +18,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_ranges, quote_path
+from llama_c4.launch.job_order import JobRef, find_last_stage, read_predecessors, split_into_waves
 from llama_c4.launch.manifest import (
     Submission,
     create_submission,
@@ -182,10 +183,32 @@ def _submit_stage(folder: Path, stage: Stage, stages: Sequence[Stage], code_hash
     cluster = _choose_cluster(stage, observations, submissions)
     max_array_size = stage.resources.max_array_size or scheduler.query_max_array_size(cluster)
     dependencies = build_dependency(stage, observations, submissions)
-    job_ids: list[str] = []
-    for slots, parallel, predecessor in split_into_arrays(slots_to_submit, max_array_size, stage.resources.parallel):
-        conditions = [*dependencies, *([] if predecessor is None else [f"afterany:{job_ids[predecessor]}"])]
-        job_ids.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
+    predecessors = read_predecessors(folder, stage.name)
+    earlier_wave: list[str] = []
+    # An array task cannot have a dependency of its own, so each wave of jobs waits for whole arrays. The limit on
+    # concurrent jobs also applies per array, so the waves of a throttled stage run one after another.
+    is_throttled = len(slots_to_submit) > (stage.resources.parallel or len(slots_to_submit))
+    for wave in split_into_waves(folder, slots_to_submit, predecessors, separate_last=not is_throttled):
+        awaited = [predecessors[slot] for slot in wave if slot in predecessors]
+        arrays = sorted({*earlier_wave, *_find_live_arrays(awaited, stage.name, cluster)})
+        job_ids: list[str] = []
+        for slots, parallel, predecessor in split_into_arrays(wave, max_array_size, stage.resources.parallel):
+            after = [*arrays, *([] if predecessor is None else [job_ids[predecessor]])]
+            conditions = [*dependencies, *([f"afterany:{':'.join(after)}"] if after else [])]
+            job_ids.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
+        earlier_wave = job_ids if is_throttled else []
+
+
+def _find_live_arrays(jobs: Sequence[JobRef], stage_name: str, cluster: str | None) -> Iterator[str]:
+    """Yield the array ids of the jobs that are queued or running on this SLURM cluster."""
+    for folder in {job.folder for job in jobs}:
+        if (stage := find_last_stage(folder, stage_name)) is None:
+            continue
+        submissions = read_manifest(folder)
+        for slot in SlurmCluster().find_active(folder, stage) & {job.slot for job in jobs if job.folder == folder}:
+            submission = find_latest_submission(submissions, stage_name, slot)
+            if submission is not None and submission.job is not None and submission.slurm_cluster == cluster:
+                yield submission.job
 
 
 def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list[int]:

@@ -25,6 +25,7 @@ from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.monitor import collect_outcome, submit_and_wait
 from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
@@ -45,10 +46,12 @@ from llama_c4.launch.sweeps.submitted_runs import (
     read_planned_runs,
     wait_for_slots,
 )
+from llama_c4.launch.sweeps.trunk_plan import TrunkPlan, TrunkSource, find_queued_trunks, plan_trunks
 from llama_c4.log import get_logger
 from llama_c4.run.data_checks import is_finished
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.run.trunk_rules import describe_trunk, keeps_trunk
 from llama_c4.runtime.atomic_io import write_json, write_text
 from llama_c4.runtime.user_code.snapshot import list_targets
 
@@ -69,7 +72,8 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
     """
     folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
     stage = Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
-    _run_preflight(jobs, stage, cluster)
+    queued = find_queued_trunks(jobs, on=on)
+    _run_preflight(jobs, stage, cluster, plan_trunks([job.config for job in jobs], queued=queued))
     submitted = find_submitted(jobs, folder, on=on)
     if all(run.folder == folder for run in submitted):
         submitted = []  # `Cluster.submit` resumes this sweep's own folder
@@ -79,7 +83,7 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
     if remaining := [job for job in jobs if job.number not in submitted_numbers]:
         folder = locate_sweep_folder(remaining, on=on)
         remaining = _restore_order(folder, remaining)
-        write_plan(folder, remaining)
+        write_plan(folder, remaining, queued)
         _link_folder(folder, remaining)
         statuses = submit_and_wait(folder, [replace(stage, num_slots=len(remaining))], on=on, cluster=cluster)
         ended = [(status, remaining[status.slot], folder) for status in statuses]
@@ -133,7 +137,7 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
             ) from error
 
 
-def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
+def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster, trunks: TrunkPlan) -> None:
     """Log the cost forecast, and raise ConfigError if any job could not run."""
     throughputs = read_throughputs(Path(jobs[0].config.run.output_dir))
     device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)
@@ -145,6 +149,7 @@ def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
                 user_rates={},
                 history=throughputs,
                 device=device,
+                trunks=trunks,
             )
         )
     )
@@ -171,8 +176,12 @@ def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
     return (existing or [path for path in candidates if not path.is_symlink()] or candidates)[0]
 
 
-def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
-    """Write each job's resolved config, and then the plan.json that lists them."""
+def write_plan(folder: Path, jobs: Sequence[Job], queued: Sequence[TrunkSource] = ()) -> None:
+    """Write each job's resolved config, and then the plan.json that lists them and their order.
+
+    Args:
+        queued: The WSD trunks that the jobs of earlier submissions will save.
+    """
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
     make_folders(folder, SWEEP_STAGE_NAME)
@@ -182,7 +191,7 @@ def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
     for slot, job in enumerate(jobs):
         write_text(configs / f"{slot:03d}.yaml", to_yaml(job.config))
     store_jobs(paths.plan.parent, hydra_jobs)
-    runs = [
+    runs: list[dict[str, object]] = [
         {
             "config": str((configs / f"{slot:03d}.yaml").relative_to(folder)),
             "label": job.label,
@@ -191,6 +200,13 @@ def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
         }
         for slot, job in enumerate(jobs)
     ]
+    for run, job in zip(runs, jobs, strict=True):
+        if keeps_trunk(job.config) and (trunk := describe_trunk(job.config)):
+            run["trunk"] = trunk.to_json()
+    for slot, source in plan_trunks([job.config for job in jobs], queued=queued).sources.items():
+        if source.job is not None:
+            predecessor = JobRef(folder.resolve(), source.job) if isinstance(source.job, int) else source.job
+            runs[slot]["after"] = predecessor.to_json(folder)
     write_json(paths.plan, {"runs": runs})
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Literal, Protocol
@@ -24,6 +24,7 @@ from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache, get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.launch.local_gpus import list_visible_gpus
+from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
 from llama_c4.model.accounting import get_parameter_shapes, num_non_embedding_parameters, num_parameters
@@ -32,6 +33,7 @@ from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
 from llama_c4.run.loggers import check_loggers
+from llama_c4.run.trunk_rules import keeps_trunk
 
 NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
 """Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""
@@ -88,6 +90,7 @@ class Forecast:
         memory_bytes: Device memory per run.
         device: The device type that the memory estimate assumes.
         omits_activations: True if `memory_bytes` omits the activations, which are unknown for a custom model.
+        trunks: The WSD trunks that the runs share, if they were planned.
     """
 
     stage: str
@@ -102,6 +105,7 @@ class Forecast:
     memory_bytes: int
     device: Device
     omits_activations: bool = False
+    trunks: TrunkPlan | None = None
 
     @property
     def hours_per_run(self) -> float | None:
@@ -110,6 +114,8 @@ class Forecast:
     @property
     def hours(self) -> float | None:
         """Total hours if the runs train sequentially."""
+        if self.rate is not None and self.trunks is not None and self.trunks.sources:
+            return self.trunks.trained_targets / self.rate / 3600
         return None if self.hours_per_run is None else self.num_jobs * self.hours_per_run
 
 
@@ -121,6 +127,7 @@ def forecast_stages(
     history: Throughputs,
     device: Device,
     lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
+    trunks: TrunkPlan | None = None,
 ) -> list[Forecast]:
     """Forecast the cost of each stage.
 
@@ -131,16 +138,18 @@ def forecast_stages(
         history: Throughputs of finished runs.
         device: The jobs' device, for runs whose `runtime.device` does not specify it.
         lookup_benchmark: Used if the user gave no throughput and no run of the same size has finished.
+        trunks: The WSD trunks that the runs share, if there is only one stage.
     """
     unknown = sorted(set(user_rates) - {"", *runs})
     if unknown:
         raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(runs)}.")
-    return [
+    forecasts = [
         _forecast_stage(
             stage, num_jobs[stage], [run.config for run in planned], user_rates, history, device, lookup_benchmark
         )
         for stage, planned in runs.items()
     ]
+    return [replace(forecast, trunks=trunks) for forecast in forecasts]
 
 
 def predict_device(*, is_local: bool, gpus: int | None = None) -> Device:
@@ -238,15 +247,14 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> 
 
 
 def estimate_disk_bytes(config: RunConfig) -> int:
-    """Estimate a finished run's size: final.pt, epoch checkpoints and the recorded training dynamics."""
+    """Estimate a finished run's size: final.pt, trunk.pt, epoch checkpoints and the recorded training dynamics."""
     training = config.training
     num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
     workers = num_workers(config.topology) or 1
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     weight_bytes = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
-    checkpoint_bytes = (training.checkpoint_policy != "none") * estimate_checkpoint_bytes(
-        config
-    ) + num_epoch_checkpoints * (estimate_checkpoint_bytes(config) + weight_bytes)
+    num_checkpoints = (training.checkpoint_policy != "none") + keeps_trunk(config) + num_epoch_checkpoints
+    checkpoint_bytes = num_checkpoints * estimate_checkpoint_bytes(config) + num_epoch_checkpoints * weight_bytes
     return checkpoint_bytes + estimate_dynamics_bytes(config)
 
 
@@ -336,7 +344,7 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
         f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
         f"disk: size of the finished runs; a run needs up to {working_disk} more while it trains. memory: training "
         f"tensors on {forecasts[0].device}, {accuracy}."
-    )
+    ) + "".join(f"\n{line}" for f in forecasts if f.trunks is not None for line in f.trunks.describe())
 
 
 def _format_row(forecast: Forecast) -> tuple[str, ...]:

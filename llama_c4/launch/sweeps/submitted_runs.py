@@ -54,6 +54,15 @@ def list_sweep_dirs(jobs: Sequence[Job]) -> list[Path]:
     return list(dict.fromkeys(Path(job.config.run.output_dir) / "sweeps" for job in jobs))
 
 
+def list_sweep_folders(jobs: Sequence[Job]) -> list[Path]:
+    """List the folders of the sweeps that have submitted runs in these jobs' output directories."""
+    folders: dict[Path, Path] = {}
+    for directory in list_sweep_dirs(jobs):
+        for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{JOB_MANIFEST_FILE}")):
+            folders.setdefault(folder.resolve(), folder.resolve() if folder.is_symlink() else folder)
+    return list(folders.values())
+
+
 def read_planned_runs(folder: Path) -> list[dict[str, str]]:
     """Read a sweep's plan.json, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
     path = SlotPaths(folder, SWEEP_STAGE_NAME, 0).plan
@@ -72,9 +81,8 @@ def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> lis
         SchedulerError: SLURM did not respond.
     """
     folders = {current_folder.resolve(): current_folder}
-    for directory in list_sweep_dirs(jobs):
-        for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{JOB_MANIFEST_FILE}")):
-            folders.setdefault(folder.resolve(), folder.resolve() if folder.is_symlink() else folder)
+    for folder in list_sweep_folders(jobs):
+        folders.setdefault(folder.resolve(), folder)
     jobs_by_run_folder = {run_folder(job.config).resolve(): job for job in jobs}
     by_job_number: dict[int, SubmittedRun] = {}
     for folder in folders.values():

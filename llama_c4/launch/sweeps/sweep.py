@@ -28,6 +28,7 @@ from llama_c4.launch.sweeps.basic_sweep import Train, run_basic_sweep
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import open_data
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
+from llama_c4.launch.sweeps.trunk_plan import order_in_waves, plan_trunks
 from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_widening, split_widen
 from llama_c4.log import get_logger
 from llama_c4.run.code_changes import resolve_sweep_code_changes
@@ -163,14 +164,21 @@ def _run_grid(sweep: Sweep, train: Train) -> int:
 
 
 def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
-    """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time."""
+    """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time, shorter WSD runs before longer."""
     resolve_sweep_code_changes(job.config for job in jobs)
+    trunks = plan_trunks([job.config for job in jobs])
+    for line in trunks.describe() if sweep.launch is None else ():  # other launchers log it with their forecast
+        logger.info(line)
+    waves = order_in_waves(jobs, trunks)
+    if sweep.launcher is not None:  # only a third-party launcher cannot keep the order within a batch
+        waves = [[job for wave in waves for job in wave]]
     batch_size = sweep.config.hydra.sweeper.get("max_batch_size") or len(jobs)
-    if batch_size < len(jobs):
+    batches = [wave[start : start + batch_size] for wave in waves for start in range(0, len(wave), batch_size)]
+    if len(batches) > 1:
         _open_caches(jobs)  # report the missing caches of later batches now
     exit_code, failures = 0, list[str]()
-    for start in range(0, len(jobs), batch_size):
-        batch_exit_code, batch_failures = _run_batch(sweep, train, jobs[start : start + batch_size])
+    for batch in batches:
+        batch_exit_code, batch_failures = _run_batch(sweep, train, batch)
         exit_code, failures = batch_exit_code or exit_code, failures + batch_failures
         if exit_code in STOP_EXIT_CODES:
             break

@@ -1,0 +1,154 @@
+"""Plan which WSD runs of a sweep start from the trunk of a shorter run (see run/trunk_rules.py).
+
+The plan only orders jobs and forecasts their cost. Each run looks for a trunk when it starts, so its result is the same
+in any order, and if a shorter run fails.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from llama_c4.checkpoint.paths import list_checkpoints
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_count
+from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import Job
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.job_order import JobRef
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.sweeps.submitted_runs import list_sweep_folders, read_planned_runs
+from llama_c4.metrics.formatting import format_compact
+from llama_c4.run.data_checks import is_done
+from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.trunk_rules import (
+    TRUNK_FILE,
+    Trunk,
+    describe_trunk,
+    find_mismatch,
+    find_obstacle,
+    find_skipped_checkpoint,
+    keeps_trunk,
+    list_trunks,
+    parse_trunk,
+    shares_trunks,
+)
+
+
+@dataclass(frozen=True)
+class TrunkSource:
+    """A trunk that a run could start from.
+
+    Attributes:
+        folder: The folder of the run that trains the trunk.
+        job: That run's index among the planned runs, its job in another sweep, or None if the trunk is already saved.
+    """
+
+    trunk: Trunk
+    folder: Path
+    job: int | JobRef | None = None
+
+
+@dataclass
+class TrunkPlan:
+    """The trunk sharing of a list of runs.
+
+    Attributes:
+        total_targets: The sum of the runs' budgets.
+        shared_targets: The part of it that comes from trunks, and is not trained.
+        sources: Index of a run → the trunk that it starts from.
+        reasons: Reason why a WSD run keeps or uses no trunk → number of runs.
+    """
+
+    num_runs: int
+    total_targets: int
+    shared_targets: int = 0
+    sources: dict[int, TrunkSource] = field(default_factory=dict)
+    reasons: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def trained_targets(self) -> int:
+        return self.total_targets - self.shared_targets
+
+    def describe(self) -> list[str]:
+        """Format the saving, and the reasons why runs do not share a trunk."""
+        lines = [f"no WSD trunk sharing for {format_count(n, 'run')}: {reason}" for reason, n in self.reasons.items()]
+        saving = (
+            f"WSD trunks: {len(self.sources)} of {format_count(self.num_runs, 'run')} can start from a shorter run, "
+            f"which leaves {format_compact(self.trained_targets)} of {format_compact(self.total_targets)} targets "
+            f"({self.trained_targets / max(1, self.total_targets):.1%}) to train"
+        )
+        return [saving, *lines] if self.sources else lines
+
+
+def plan_trunks(configs: Sequence[RunConfig], *, queued: Sequence[TrunkSource] = ()) -> TrunkPlan:
+    """Choose the longest trunk for each run that has not started, among the saved, queued and planned trunks."""
+    plan = TrunkPlan(len(configs), sum(build_run_plan(config).total_targets for config in configs))
+    pending = {index: config for index, config in enumerate(configs) if shares_trunks(config) and not is_done(config)}
+    plan.reasons.update(reason for config in pending.values() if (reason := find_obstacle(config)))
+    trunks = {index: trunk for index, config in pending.items() if (trunk := describe_trunk(config))}
+    folders = {index: run_folder(configs[index]).resolve() for index in trunks}
+    saved = [
+        TrunkSource(trunk, folder)
+        for output_dir in {folder.parent for folder in folders.values()}
+        for folder, trunk in list_trunks(output_dir).items()
+        if os.access(folder / TRUNK_FILE, os.R_OK)
+    ]
+    candidates: dict[tuple[Path, str], list[TrunkSource]] = defaultdict(list)
+    for source in (*saved, *queued, *(TrunkSource(trunk, folders[i], i) for i, trunk in trunks.items())):
+        candidates[source.folder.parent, source.trunk.recipe].append(source)
+    for index, own in trunks.items():
+        config, reason = configs[index], None
+        if list_checkpoints(folders[index]) and config.run.on_finished != "restart":
+            continue
+        shorter = [source for source in candidates[folders[index].parent, own.recipe] if source.trunk.precedes(own)]
+        for source in sorted(shorter, key=lambda source: -source.trunk.update):  # stable, so a saved trunk wins a tie
+            if isinstance(source.job, int) and not keeps_trunk(configs[source.job]):
+                reason = "training.checkpoint_policy=none keeps no trunk"
+            elif mismatch := find_mismatch(source.trunk, own, config) or find_skipped_checkpoint(source.trunk, config):
+                reason = f"a shorter run's trunk cannot be used, because {mismatch}"
+            else:
+                plan.sources[index] = source
+                plan.shared_targets += source.trunk.sequences * config.model.context_length
+                break
+        if reason and index not in plan.sources:
+            plan.reasons[reason] += 1
+    return plan
+
+
+def find_queued_trunks(jobs: Sequence[Job], *, on: str) -> list[TrunkSource]:
+    """Find the trunks of these jobs' recipes that queued or running jobs of the launcher `on` will save.
+
+    Raises:
+        SchedulerError: SLURM did not respond.
+    """
+    recipes = {trunk.recipe for job in jobs if (trunk := describe_trunk(job.config))}
+    sources = []
+    for folder in list_sweep_folders(jobs) if recipes else ():
+        with suppress(CheckpointError):  # `find_submitted` reports a corrupt folder
+            submissions, runs = read_manifest(folder), read_planned_runs(folder)
+            trunks = {slot: parse_trunk(run.get("trunk")) for slot, run in enumerate(runs)}
+            related = {slot: trunk for slot, trunk in trunks.items() if trunk and trunk.recipe in recipes}
+            if related and submissions and (last := submissions[-1]).cluster == on:
+                sources += [
+                    TrunkSource(
+                        related[slot], Path(last.cwd, runs[slot]["run"]).resolve(), JobRef(folder.resolve(), slot)
+                    )
+                    for slot in sorted(related.keys() & load_cluster(on).find_active(folder, last.as_stage))
+                ]
+    return sources
+
+
+def order_in_waves(jobs: Sequence[Job], plan: TrunkPlan) -> list[list[Job]]:
+    """Group jobs by budget, smallest first, if any job starts from another's trunk. Otherwise return one group."""
+    if not any(isinstance(source.job, int) for source in plan.sources.values()):
+        return [list(jobs)]
+    waves: dict[int, list[Job]] = defaultdict(list)
+    for job in jobs:
+        waves[build_run_plan(job.config).total_targets].append(job)
+    return [waves[budget] for budget in sorted(waves)]
