@@ -14,6 +14,8 @@ from typing import Any
 
 import lm_eval.tasks
 from lm_eval.tasks import TaskManager
+from lm_eval.tasks._index import TaskIndex
+from lm_eval.tasks._yaml_loader import load_yaml
 
 from llama_c4.config.errors import ConfigError, DataError
 
@@ -55,16 +57,20 @@ def load_tasks(names: Sequence[str], include_paths: Sequence[str]) -> dict[str, 
         name = config.get("group") or config.get("task") or spec
         if sources.setdefault(name, spec) != spec:
             raise ConfigError(f"--tasks: {sources[name]} and {spec} are both named {name}. Rename or remove one.")
-        # The harness cannot load a group from a file path, and adds no defaults to a config dict.
-        with translate_errors(name):
-            loaded[name] = manager.load([_read_task_file(Path(spec), resolve=True) if "group" in config else spec])
+    for name, spec in sources.items():
+        if spec != name:  # the harness loads a group only from its index, where the group also finds its tasks
+            manager.task_index.pop(name, None)
+            TaskIndex.process_cfg(configs[Path(spec)], Path(spec).resolve(), manager.task_index)
+    for name in sources:
+        with _translate_errors(name):
+            loaded[name] = manager.load([name])
         if not loaded[name]["tasks"]:
             raise ConfigError(f"--tasks {name}: the group has no tasks. List them under `task:`.")
     return loaded
 
 
 @contextmanager
-def translate_errors(name: str) -> Iterator[None]:
+def _translate_errors(name: str) -> Iterator[None]:
     """Turn any failure of a task's definition, code or dataset into a DataError."""
     try:
         yield
@@ -91,11 +97,9 @@ def _find_files(name: str) -> list[Path]:
     return list(map(Path, files))
 
 
-def _read_task_file(path: Path, *, resolve: bool = False) -> dict[str, Any]:
-    from lm_eval.tasks._yaml_loader import load_yaml
-
+def _read_task_file(path: Path) -> dict[str, Any]:
     try:
-        config = load_yaml(path, resolve_func=resolve)
+        config = load_yaml(path, resolve_func=False)
     except Exception as error:  # YAML syntax, encoding, or a missing include
         raise ConfigError(f"{path}: not a valid task file ({' '.join(str(error).split())}). Correct it.") from error
     if not isinstance(config.get("group") or config.get("task"), str):
@@ -128,7 +132,8 @@ def _build_manager(names: Sequence[str], include_paths: Sequence[str]) -> TaskMa
             for name in needed:  # grows by the members of groups
                 if name in index:
                     needed += [member for member in _list_members(index[name].cfg or {}) if member not in needed]
-            if not (missing := {name for name in needed if name not in index} - searched):
+            tags = manager.all_tags if folders else ()  # a tag may have more tasks in other folders
+            if not (missing := {name for name in needed if name not in index or name in tags} - searched):
                 return manager
             searched |= missing
             for name in missing:
