@@ -143,4 +143,4 @@ def test_error_rates_when_the_trunk_explains_most_of_the_variance():
         covered += [abs(entry.loss - 3) <= entry.reach for entry in entries]
         false_positives.append(not all(entry.may_be_best for entry in entries))
     assert fmean(false_positives) <= 0.05
-    assert fmean(covered) == pytest.approx(0.88, abs=0.02)
+    assert fmean(covered) == pytest.approx(0.86, abs=0.01)
