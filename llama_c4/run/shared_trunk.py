@@ -167,11 +167,9 @@ class TrunkSharing:
         # A trunk that was trained with changing settings or code equals no run from scratch.
         announced = read_trunk(self._folder)
         if announced is None or announced.total_targets != self._own.total_targets:
-            problem: str | None = "the run started without a trunk for this budget"
-        else:
-            problem = self._find_mismatch(announced)
-        if problem:
-            self._logger.message(f"not saving {TRUNK_FILE}, because an earlier attempt differs: {problem}")
+            self._logger.message(f"not saving {TRUNK_FILE}: the run began with another budget or without trunk sharing")
+        elif mismatch := self._find_mismatch(announced):
+            self._logger.message(f"not saving {TRUNK_FILE}, because the first attempt differs: {mismatch}")
         else:
             self._own, self._save_at = announced, self._own.update
 

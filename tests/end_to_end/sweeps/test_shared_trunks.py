@@ -15,7 +15,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.run import shared_trunk, trunk_rules
 from llama_c4.run.packed_runs import PackedRun, run_pack
 from llama_c4.run.train import run_training
-from tests.end_to_end.conftest import Command, Start, micro_overrides
+from tests.end_to_end.conftest import Command, Start, micro_overrides, text_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 
 pytestmark = pytest.mark.slow
@@ -189,6 +189,31 @@ def test_a_trunk_is_not_used_if_the_run_would_differ(
 ) -> None:
     run = train_run(micro_cache, short.parent, MIDDLE, setting, stop_at=1)
     assert read_start(run) == (None, 0) and message in (run / "run.log").read_text()
+
+
+def test_a_trunk_is_shared_after_the_cache_was_extended(tmp_path: Path) -> None:
+    text = text_overrides(tmp_path / "corpus", tmp_path / "cache", tmp_path)
+
+    def prepare_and_train(name: str, budget: int, *extra: str) -> Path:
+        settings = [f"run.name={name}", f"training.total_tokens={budget}", f"data.train_tokens={budget + 1100}"]
+        args = list({arg.partition("=")[0]: arg for arg in [*text, *WSD, *settings, *extra]}.values())
+        assert main(["prepare", *args]) == main(["train", *args]) == 0
+        return tmp_path / name
+
+    short, long = prepare_and_train("short", SHORT), prepare_and_train("long", LONG)
+    assert len({json.loads((run / "result.json").read_text())["cache_identity"] for run in (short, long)}) == 2
+    assert read_start(long) == ("short", 5)
+    assert_same_run(long, prepare_and_train("scratch", LONG, SCRATCH))
+
+
+def test_a_trunk_of_other_user_code_is_used_only_if_the_edit_is_accepted(
+    micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for digest, budget, policy in (("old", SHORT, "refuse"), ("new", LONG, "refuse"), ("new", MIDDLE, "accept")):
+        monkeypatch.setattr(trunk_rules, "get_digests", lambda snapshots, digest=digest: {"optim": digest})
+        train_run(micro_cache, tmp_path, budget, f"run.code_change={policy}")
+    assert [read_start(tmp_path / f"h{budget}") for budget in (LONG, MIDDLE)] == [(None, 0), (f"h{SHORT}", 5)]
+    assert "the code of optim has changed" in (tmp_path / f"h{LONG}" / "run.log").read_text()
 
 
 def test_a_trunk_trained_with_two_micro_batch_sizes_is_not_saved(micro_cache: Path, tmp_path: Path) -> None:
