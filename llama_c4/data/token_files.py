@@ -65,8 +65,8 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
         version, dtype = _FORMATS[magic]
         if header[1] != version:
             raise DataError(
-                f"{path} has unsupported version {header[1]}; expected version {version}. Download the files of "
-                "kjj0/fineweb10B-gpt2."
+                f"{path} has unsupported version {header[1]}; expected version {version}. Download or write "
+                "the file again."
             )
         expected_size = header.nbytes + dtype.itemsize * int(header[2])
         if size != expected_size:

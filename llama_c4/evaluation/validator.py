@@ -35,7 +35,7 @@ class Validator:
     sets, configured by `config`:
 
     * The validation subset has up to `subset_blocks` full sequences (see `choose_subset`). It is read in one sequential
-      scan on first use and kept in memory as uint16.
+      scan on first use and kept in memory.
     * The full validation split, including its padded final sequence, is read again on every use.
     * The training sample is spread evenly over the first `sampled_train_tokens` training tokens. It has `sample_blocks`
       sequences, or `subset_blocks` if that is not set.

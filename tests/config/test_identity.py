@@ -32,7 +32,7 @@ RECIPE_CHANGES = {
     "optim.weight_decay": "0", "optim.grad_clip": "null", "lr_schedule.warmup_steps": "311",
     "lr_schedule.min_lr_ratio": "0", "data.shard_tokens": "99", "data.eos_token": "x", "data.shuffle_documents": "1",
     "data.shuffle_seed": "1", "data.dataset": "x", "data.dataset_config": "x", "data.revision": "a" * 40,
-    "data.tokenizer_revision": "a" * 40, "data.tokenizer": "x", "data.shuffle_group_size": "3",
+    "data.tokenizer_revision": "a" * 40, "data.tokenizer": "x.json", "data.shuffle_group_size": "3",
     "training.tokens_per_parameter": "21", "training.epoch_tokens_per_parameter": "1",
     "training.epoch_boundary": "whole_updates", "training.batch_tokens": "1024", "runtime.seed": "1",
     "runtime.precision": "float32", "runtime.deterministic": "true",

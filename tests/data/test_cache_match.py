@@ -43,7 +43,7 @@ def test_cache_matches_its_config_without_the_source_files(data: C4FilesConfig) 
     ("changes", "vocab_size", "difference"),
     [
         ({"shuffle_seed": 1}, VOCAB_SIZE, "shuffle.seed: 42 in the cache, 1 requested"),
-        ({}, 999, "vocab_size: 320 in the cache, 999 requested"),
+        ({}, 300, "vocab_size: 320 in the cache, 300 requested"),
         ({"tokenizer": "train"}, VOCAB_SIZE, "tokenizer.origin: file in the cache, train requested"),
         (
             {"tokenizer": "owner/name", "tokenizer_revision": "1" * 40},

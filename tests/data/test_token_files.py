@@ -122,7 +122,7 @@ def test_changed_row_settings_or_files_are_rejected(folder: Path) -> None:
     ("index", "value", "message"),
     [
         (0, 1, "begins with 1; .*20240520.*data.raw_tokens=true"),
-        (0, 20240801, "contains uint32"),
+        (0, 20240801, "version 1.*version 7"),
         (1, 2, ".*version 2.*version 1"),
         (2, 1501, "has 4024 bytes.* 4026"),
         (-1, 65535, ".*65535.*model.vocab_size=16.*model.vocab_size"),

@@ -2,14 +2,48 @@
 
 from __future__ import annotations
 
+import contextlib
+import importlib
+import logging
 import re
+from collections.abc import Iterator
 from pathlib import Path
+from typing import final
 
 _HUB_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@(\S+))?", re.ASCII)
+_NOT_FOUND_ERRORS = {"EntryNotFoundError", "RemoteEntryNotFoundError", "RevisionNotFoundError", "HFValidationError"}
 
 
 class HubError(Exception):
     """A download failed. The message gives the reason and the fix, without the repository's name."""
+
+
+@final
+class _RetryLogFilter(logging.Filter):
+    """Replaces the Hugging Face libraries' multi-line retry messages with a single line."""
+
+    _RETRY_MESSAGE = re.compile(r"thrown while requesting|retry", re.IGNORECASE)
+    _has_logged = False
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if not self._RETRY_MESSAGE.search(record.getMessage()):
+            return True
+        if self._has_logged:
+            return False
+        record.msg, record.args, self._has_logged = "the Hugging Face Hub is not responding; retrying", (), True
+        return True
+
+
+@contextlib.contextmanager
+def collapse_retry_messages() -> Iterator[None]:
+    """Log one line instead of the retry messages of `huggingface_hub` and `datasets`, inside the context."""
+    importlib.import_module("huggingface_hub.utils.logging")  # installs its log handler
+    retry_filter = _RetryLogFilter()
+    with contextlib.ExitStack() as restore:
+        for handler in logging.getLogger("huggingface_hub").handlers + logging.getLogger("datasets").handlers:
+            handler.addFilter(retry_filter)
+            restore.callback(handler.removeFilter, retry_filter)
+        yield
 
 
 def parse_hub_name(name: str) -> tuple[str, str | None] | None:
@@ -29,14 +63,15 @@ def download_file(repository: str, filename: str, revision: str | None) -> Path 
     from huggingface_hub import hf_hub_download  # slow to import
 
     try:
-        return Path(hf_hub_download(repository, filename, revision=revision))
+        with collapse_retry_messages():
+            return Path(hf_hub_download(repository, filename, revision=revision))
     except Exception as error:  # the exception types vary between client releases
         causes: list[BaseException] = [error]
         while (cause := causes[-1].__cause__) is not None:
             causes.append(cause)
         kinds = {type(cause).__name__ for cause in causes}
         statuses = {getattr(getattr(cause, "response", None), "status_code", None) for cause in causes}
-        if 404 in statuses or kinds & {"EntryNotFoundError", "RemoteEntryNotFoundError", "HFValidationError"}:
+        if 404 in statuses or kinds & _NOT_FOUND_ERRORS:
             return None
         if denied := statuses & {401, 403}:
             raise HubError(

@@ -8,14 +8,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import importlib
-import logging
 import re
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, final
+from typing import Any
 
 from llama_c4.config.errors import DataError
+from llama_c4.config.pretrained.hub import collapse_retry_messages
 from llama_c4.config.pretrained.tokenizer_files import download_tokenizer_file
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
@@ -33,36 +33,15 @@ _OFFLINE_HINT = (
 )
 
 
-@final
-class _RetryLogFilter(logging.Filter):
-    """Replaces the Hugging Face libraries' multi-line retry messages with a single line."""
-
-    _RETRY_MESSAGE = re.compile(r"thrown while requesting|retry", re.IGNORECASE)
-    _has_logged = False
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        if not self._RETRY_MESSAGE.search(record.getMessage()):
-            return True
-        if self._has_logged:
-            return False
-        record.msg, record.args, self._has_logged = "the Hugging Face Hub is not responding; retrying", (), True
-        return True
-
-
 @contextlib.contextmanager
 def _use_client(name: str) -> Iterator[Any]:
     """Import `datasets` or `huggingface_hub`, and limit its retries and retry messages inside the context."""
     library = importlib.import_module(name)
-    importlib.import_module("huggingface_hub.utils.logging")  # installs its log handler
-    with contextlib.ExitStack() as restore:
+    with collapse_retry_messages(), contextlib.ExitStack() as restore:
         if name == "datasets":  # by default, `datasets` retries 20 times within each of our own retries
             for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
                 restore.callback(setattr, library.config, key, getattr(library.config, key))
                 setattr(library.config, key, 1)
-        retry_filter = _RetryLogFilter()
-        for handler in logging.getLogger("huggingface_hub").handlers + logging.getLogger("datasets").handlers:
-            handler.addFilter(retry_filter)
-            restore.callback(handler.removeFilter, retry_filter)
         yield library
 
 
@@ -271,9 +250,8 @@ def download_tokenizer(repository: str, revision: str | None) -> tuple[bytes, st
     Raises:
         DataError: The Hub has no such file, denies access or cannot be reached.
     """
-    with _use_client("huggingface_hub"):
-        try:
-            path = download_tokenizer_file(repository, revision)
-        except DataError as error:
-            raise DataError(f"{error} {_OFFLINE_HINT}") from error.__cause__
+    try:
+        path = download_tokenizer_file(repository, revision)
+    except DataError as error:
+        raise DataError(f"{error} {_OFFLINE_HINT}") from error.__cause__
     return path.read_bytes(), path.parent.name

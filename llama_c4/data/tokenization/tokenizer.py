@@ -77,12 +77,10 @@ class Tokenizer:
         self.dtype = get_token_dtype(self.vocab_size)
         if eos_token not in vocabulary:
             special = list_special_tokens(settings)
-            listed = (
-                f" Its special tokens are {', '.join(special[:8])}{', …' if special[8:] else '.'}" if special else ""
-            )
+            listed = ", ".join(special[:8]) + (", …" if special[8:] else "")
             raise DataError(
-                f"data.eos_token={eos_token!r}: not in the vocabulary of {name}. Set it to the end-of-text token."
-                + listed
+                f"data.eos_token={eos_token!r}: not in the vocabulary of {name}. Set it to the end-of-text token"
+                + (f" (special tokens: {listed})." if special else ".")
             )
         self.eos_id = vocabulary[eos_token]
         self.num_unused = sum(entry.startswith(UNUSED_PREFIX) for entry in vocabulary)

@@ -195,10 +195,8 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     (["loader=v1", "data.prefetch=true"], "data.prefetch=false"),
     (["data.tokenizer=train", f"data.tokenizer_revision={'a' * 40}"], "Remove the revision"),
     (["data=sample", "data.tokenizer_revision=main"], "Remove the revision"),
-    (["data.tokenizer_revision=null"], "commit hash"),
-    (["data.tokenizer_revision=main"], "commit hash"),
-    (["data=sample", f"data.tokenizer={HUB}"], "commit hash"),
-    (["data=sample", "data.tokenizer=tests"], "data.tokenizer=tests/"),
+    (["data=files", "data.validation_files=test.txt"], "data.tokenizer=RUN"),
+    (["data=files", "data.validation_files=t", "data.tokenizer=t.json", "data.longest_document=9"], "Remove it"),
     (["data=c4_files"], "data.files=FOLDER"),
     (["data=files"], "data.files=FOLDER"),
     (["data=markov", "data.successors=32000"], "at most 31999"),
@@ -274,7 +272,7 @@ VALID_AT_BOUNDARY = [
     ["data.tokenizer='/my own/tokenizer.json'"],
     ["data.tokenizer=train"],
     ["data=c4_files", "data.files=/c4/c4-train.*.json.gz", "data.validation_files=/c4/v.json.gz"],
-    ["data=sample", f"data.tokenizer={HUB}", f"data.tokenizer_revision={'a' * 40}"],
+    [f"data.tokenizer={HUB}", f"data.tokenizer_revision={'a' * 40}", "model.vocab_size=32000"],
     ["data=markov", "data.successors=31999"],
 ]
 

@@ -259,10 +259,10 @@ def test_different_tokenizer_of_equal_size_is_rejected(data: C4FilesConfig) -> N
         run(data)
 
 
-def test_different_vocab_size_is_rejected(data: C4FilesConfig) -> None:
+def test_smaller_vocab_size_is_rejected(data: C4FilesConfig) -> None:
     for _ in range(2):  # before there is a cache, and with one
-        with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 .*cache.* 400"):
-            prepare(data, vocab_size=400, context_length=8, train_tokens_needed=None, progress=False)
+        with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 .*cache.* 300"):
+            prepare(data, vocab_size=300, context_length=8, train_tokens_needed=None, progress=False)
         run(data)
 
 

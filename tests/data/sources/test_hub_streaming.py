@@ -213,7 +213,7 @@ def test_client_retry_messages_collapse_to_one_line(monkeypatch: pytest.MonkeyPa
         raise ConnectionError("refused")
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", fake)
-    with pytest.raises(DataError, match=r"cannot be reached \(ConnectionError\).*data=c4_files"):
+    with pytest.raises(DataError, match=r"cannot be downloaded .*\(refused\).*data=c4_files"):
         download_tokenizer("owner/name", "main")
     summary, other = shown.getvalue().splitlines()
     assert "Hugging Face" in summary and other == "something else"
@@ -227,7 +227,7 @@ def test_unknown_tokenizer_revision_names_the_setting(monkeypatch: pytest.Monkey
         raise RevisionNotFoundError
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", fake)
-    with pytest.raises(DataError, match=r"owner/name .* data\.tokenizer_revision"):
+    with pytest.raises(DataError, match=r"owner/name: .* data\.tokenizer_revision"):
         download_tokenizer("owner/name", REVISION)
 
 

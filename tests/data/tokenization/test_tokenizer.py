@@ -112,11 +112,11 @@ def test_small_corpus_is_padded_with_unreachable_tokens() -> None:
 
 
 @pytest.mark.slow
-def test_largest_uint16_id_works_and_a_larger_vocabulary_is_rejected() -> None:
+def test_largest_uint16_id_works_and_a_larger_vocabulary_uses_uint32() -> None:
     largest = Tokenizer(word_level(65_536), eos_token="<the end>", name="t")
     assert encode(largest, "w65535 w65534") == [65_535, 65_534, 0]
-    with pytest.raises(DataError, match=r"65537 entries.* 65536.*uint16"):
-        Tokenizer(word_level(65_537), eos_token="<the end>", name="t")
+    assert largest.dtype == np.uint16
+    assert Tokenizer(word_level(65_537), eos_token="<the end>", name="t").encode("w65536") == [65_536]
 
 
 def test_id_outside_the_vocabulary_is_rejected() -> None:
@@ -184,10 +184,11 @@ def test_tokenizer_that_cannot_encode_all_text_is_rejected() -> None:
         Tokenizer(content, eos_token=EOS, name="t")
 
 
-def test_vocab_size_must_match_the_model() -> None:
+def test_vocab_size_must_fit_the_model() -> None:
     tokenizer().check_vocabulary(320)
-    with pytest.raises(DataError, match=r"320 entries, but model.vocab_size=32000.*model.vocab_size=320"):
-        tokenizer().check_vocabulary(32_000)
+    tokenizer().check_vocabulary(384)
+    with pytest.raises(DataError, match=r"320 entries, but model.vocab_size=319.*model.vocab_size=320"):
+        tokenizer().check_vocabulary(319)
 
 
 def test_a_path_may_be_the_file_or_its_folder(tmp_path: Path) -> None:

@@ -129,4 +129,15 @@ def test_lossy_tokenizer_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str
     data = write_corpus(tmp_path)
     Path(data.tokenizer).write_bytes(byte_level_with_a_gap())
     prepare(data, vocab_size=320, context_length=8, train_tokens_needed=None, progress=True)
-    assert re.search(r"text .*lost", capsys.readouterr().err)
+    assert re.search(r"warning: .*no token for the bytes 0xD0, so they are lost", capsys.readouterr().err)
+
+
+def test_missing_control_bytes_are_named_without_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    data = write_corpus(tmp_path)
+    settings = json.loads(Path(data.tokenizer).read_bytes())
+    for character in ("\u0104", "\u00f1"):  # GPT-2's characters for the bytes 0x04 and 0xF1
+        settings["model"]["vocab"][f"unused{character}"] = settings["model"]["vocab"].pop(character)
+    Path(data.tokenizer).write_text(json.dumps(settings))
+    prepare(data, vocab_size=320, context_length=8, train_tokens_needed=None, progress=True)
+    output = capsys.readouterr().err
+    assert "drops the bytes 0x04, 0xF1," in output and "warning" not in output

@@ -15,7 +15,6 @@ import tokenizers
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from llama_c4.config.errors import DataError
 from llama_c4.data.sources import utf8
 from llama_c4.data.tokenization import document_encoder, word_encoder
 from llama_c4.data.tokenization.tokenizer import Tokenizer
@@ -37,11 +36,12 @@ def load_library(content: bytes) -> tokenizers.Tokenizer:
 
 def encode_with_library(content: bytes, texts: list[str]) -> list[list[int]]:
     """Encode texts with `tokenizers`, without special tokens."""
-    return [load_library(content).encode(content_text, add_special_tokens=False).ids for content_text in texts]
+    library = load_library(content)
+    return [library.encode(content_text, add_special_tokens=False).ids for content_text in texts]
 
 
 def encode_ids(tokenizer: Tokenizer, texts: list[str]) -> list[list[int]]:
-    return [np.frombuffer(ids, np.uint16).tolist() for ids in tokenizer.encoder.encode_texts(texts)]
+    return [np.frombuffer(ids, tokenizer.dtype).tolist() for ids in tokenizer.encoder.encode_texts(texts)]
 
 
 TOKENIZERS = {name: Tokenizer(form(), eos_token=EOS, name=name) for name, form in FORMS.items()}
@@ -134,15 +134,11 @@ HUB = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HUB)
-def test_hub_tokenizers_match_the_library_or_are_rejected(name: str) -> None:
+def test_hub_tokenizers_match_the_library(name: str) -> None:
     huggingface_hub = pytest.importorskip("huggingface_hub")
     try:
         content = Path(huggingface_hub.hf_hub_download(name, "tokenizer.json")).read_bytes()
     except Exception as error:  # the exception types vary between client releases
         pytest.skip(f"needs the hub: {type(error).__name__}")
-    if "xlm" in name:
-        with pytest.raises(DataError, match=r"250002 entries .*uint16"):
-            Tokenizer(content, eos_token=HUB[name], name=name)
-        return
     texts = [text(seed, words=200) for seed in range(50)]
     assert encode_ids(Tokenizer(content, eos_token=HUB[name], name=name), texts) == encode_with_library(content, texts)

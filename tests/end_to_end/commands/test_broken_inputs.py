@@ -45,7 +45,7 @@ CONFIGURATIONS = {
     "group size of another loader": (["loader=v1", "data.shuffle_group_size=2"], "data.shuffle_group_size"),
     "a sweep without -m": (["optim.lr=1e-3,2e-3"], "-m"),
     "the preset": (["preset.lr=1"], "optim.lr"),
-    "a vocabulary beyond uint16": (["model.vocab_size=70000"], "model.vocab_size"),
+    "a vocabulary beyond the limit": (["model.vocab_size=2000000"], "model.vocab_size"),
 }
 
 

@@ -113,14 +113,14 @@ CACHE_COMMANDS = (["prepare"], ["prepare", "--verify"], ["train"])
 def test_vocabulary_size_mismatch_is_rejected_by_every_command(
     texts: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    larger, tokenizer = [*texts, "model.vocab_size=400"], str(tmp_path / "corpus" / "tokenizer.json")
-    assert_rejected(main(["prepare", *larger]), capsys, tokenizer, "model.vocab_size=400", "model.vocab_size=320")
+    smaller, tokenizer = [*texts, "model.vocab_size=300"], str(tmp_path / "corpus" / "tokenizer.json")
+    assert_rejected(main(["prepare", *smaller]), capsys, tokenizer, "model.vocab_size=300", "model.vocab_size=320")
     assert {path.name for path in tmp_path.iterdir()} == {"corpus"}
     assert main(["prepare", *texts]) == 0
     cache = f"data.cache_dir={tmp_path / 'cache'}"
     for command in CACHE_COMMANDS:
-        stderr = assert_rejected(main([*command, *larger]), capsys, cache, "another data.cache_dir")
-        assert re.search(r"vocab_size: 320\b.*\b400\b", stderr)
+        stderr = assert_rejected(main([*command, *smaller]), capsys, cache, "another data.cache_dir")
+        assert re.search(r"vocab_size: 320\b.*\b300\b", stderr)
     assert not (tmp_path / "runs").exists()
 
 

@@ -1,0 +1,146 @@
+"""`evaluate` and `compare` on token caches that a run was not trained on."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config
+from llama_c4.results.final_losses import get_final_loss
+from llama_c4.results.run_summary import read_run
+from tests.data.small_corpus import text, write_rows
+from tests.end_to_end.conftest import BUDGET, SHAPE
+
+pytestmark = pytest.mark.slow
+
+TEST_TEXTS = [text(seed) for seed in range(500, 508)]
+MODEL = [*SHAPE, "model.vocab_size=300"]
+RUN = [*MODEL, *BUDGET, "training.total_tokens=560", "runtime=cpu", "evaluation.batch_size=4"]
+
+
+def prepare(cache: str, *overrides: str) -> None:
+    assert main(["prepare", "data=files", "data.prepare_processes=1", f"data.cache_dir={cache}", *overrides]) == 0
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the run `a` and its trained tokenizer, a run `b` on other text, and a test set."""
+    folder = tmp_path_factory.mktemp("other_caches")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        write_rows(Path("test.jsonl.gz"), TEST_TEXTS)
+        for name, first, extra in (("a", 0, []), ("b", 100, ["data.tokenizer=outputs/a"])):
+            write_rows(Path(f"{name}.jsonl.gz"), [text(seed) for seed in range(first, first + 60)])
+            prepare(f"cache-{name}", *MODEL, f"data.files={name}.jsonl.gz", *extra)
+            llama_c4.train(compose_config([*RUN, f"data.cache_dir=cache-{name}", f"run.name={name}"]))
+        prepare("test", "data.validation_files=test.jsonl.gz", "data.tokenizer=outputs/a")
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def folder(original: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(shutil.copytree(original, tmp_path / "copy"))
+
+
+@pytest.fixture
+def command(capsys: pytest.CaptureFixture[str]) -> Any:
+    """`command(*args, code=0)` returns the output of a command, or its error message."""
+
+    def run(*args: str, code: int = 0) -> str:
+        capsys.readouterr()
+        exit_code, output = main(list(args)), capsys.readouterr()
+        assert exit_code == code, output.err
+        return output.err if code else output.out
+
+    return run
+
+
+def read_files(folder: str) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def parse_loss(line: str) -> float:
+    return float(re.findall(r"loss ([\d.]+)", line)[0])
+
+
+def test_a_test_set_gives_the_right_loss_and_leaves_the_validation_alone(command: Any) -> None:
+    before = read_files("outputs/a")
+    line = command("evaluate", "outputs/a", "data.cache_dir=test")
+    run = llama_c4.load("outputs/a", device="cpu")
+    ids = torch.tensor([i for document in TEST_TEXTS for i in (*run.tokenizer.encode(document), run.tokenizer.eos_id)])
+    with torch.no_grad():
+        logits = torch.cat([run.model(block[None])[0] for block in ids[:-1].split(16)])
+    expected = float(torch.nn.functional.cross_entropy(logits.double(), ids[1:]))
+    assert parse_loss(line) == pytest.approx(expected, abs=1e-5) and line.endswith(f"{len(ids) - 1} targets of test\n")
+
+    after = read_files("outputs/a")
+    assert before.items() <= after.items() and {path.parts[2] for path in after.keys() - before} == {"other_caches"}
+    (file,) = Path("outputs/a").glob("other_caches/*/evaluations.jsonl")
+    record = json.loads(file.read_text())
+    assert record["cache_dir"] == "test" and record["loss"] == pytest.approx(expected, abs=1e-5)
+    for name in ("result.json", "metrics.jsonl"):
+        Path("outputs/a", name).unlink()
+    assert get_final_loss(read_run(Path("outputs/a"))) is None and read_run(Path("outputs/a")).evaluated is None
+
+
+def test_a_moved_cache_is_still_the_own_validation(command: Any) -> None:
+    Path("cache-a").rename("moved")
+    assert command("evaluate", "outputs/a", "data.cache_dir=moved").endswith("of moved, the training cache\n")
+    run = read_run(Path("outputs/a"))
+    assert run.evaluations[0]["loss"] == run.final_loss and not Path("outputs/a/other_caches").exists()
+    assert "cache-a no longer holds" in command("evaluate", "outputs/a", "data.cache_dir=test", code=2)
+
+
+def test_another_context_length_keeps_the_validation_sums(command: Any) -> None:
+    before = read_files("outputs/a/validation_sums")
+    command("evaluate", "outputs/a", "evaluation.context_length=8")
+    assert before and read_files("outputs/a/validation_sums") == before
+
+
+def test_an_export_with_a_rewritten_tokenizer_needs_no_training_cache(command: Any) -> None:
+    expected = parse_loss(command("evaluate", "outputs/a", "data.cache_dir=test"))
+    command("export", "outputs/a", "--to", "hf", "--tokenizer")
+    assert Path("hf/tokenizer.json").read_bytes() != Path("test/tokenizer.json").read_bytes()
+    shutil.rmtree("cache-a")
+    assert parse_loss(command("evaluate", "hf", "data.cache_dir=test")) == pytest.approx(expected, abs=1e-5)
+    prepare("test-hf", "data.validation_files=test.jsonl.gz", "data.tokenizer=hf")
+    Path("hf/config.yaml").unlink()  # now it is a foreign model
+    assert parse_loss(command("evaluate", "hf", "data.cache_dir=test-hf")) == pytest.approx(expected, abs=1e-5)
+
+
+def test_another_tokenizer_is_rejected_with_a_hint(command: Any) -> None:
+    prepare("retrained", *MODEL, "data.files=b.jsonl.gz")
+    command("export", "outputs/a", "--to", "hf", "--tokenizer")
+    before = read_files("outputs/a")
+    for model in ("outputs/a", "hf"):
+        error = command("evaluate", model, "data.cache_dir=retrained", code=2)
+        assert "the tokenizers of the cache and of" in error and re.search(rf"data.tokenizer=\S*{model}$", error)
+    assert read_files("outputs/a") == before
+
+
+def test_compare_uses_the_losses_on_the_chosen_cache(command: Any) -> None:
+    runs = ("outputs/a", "outputs/b")
+    error = command("compare", *runs, "--cache", "test", code=2)
+    assert "`llama-c4 evaluate outputs/a outputs/b data.cache_dir=test`" in error
+    losses = [parse_loss(line) for line in command("evaluate", *runs, "data.cache_dir=test").splitlines()]
+    report = command("compare", *runs, "--cache", "test")
+    assert "validation split of test" in report and all(f"{loss:.4f}" in report for loss in losses)
+    assert "different validation splits" in command("compare", *runs, code=2)
+
+    loss_b = parse_loss(command("evaluate", "outputs/b", "data.cache_dir=cache-a"))
+    report = command("compare", *runs, "--cache", "cache-a")
+    assert f"{read_run(Path('outputs/a')).final_loss:.4f}" in report and f"{loss_b:.4f}" in report
+
+
+def test_a_test_set_cannot_be_trained_on_and_needs_a_tokenizer(command: Any) -> None:
+    assert "only validation text" in command("train", *RUN, "data.cache_dir=test", code=2)
+    assert "data.tokenizer=RUN" in command("prepare", "data=files", "data.validation_files=test.jsonl.gz", code=2)
+    command("prepare", "--verify", "data.cache_dir=test")
