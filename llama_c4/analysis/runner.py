@@ -178,6 +178,7 @@ def open_analysis(
         message = run_dir and check_recorded_loss(run_dir, analyzed.update, config, cache, model, training_runtime)
         return f"  {message}" if message else None
 
+    position = checkpoint.position if checkpoint else "weights only"
     return Analysis(
         checkpoint=stored.path,
         model=model,
@@ -196,7 +197,7 @@ def open_analysis(
             **({} if config.dynamics.hessian == "exact" else {"hessian": config.dynamics.hessian}),
         },
         folder=analyzed.folder,
-        heading=f"{stored.path} ({checkpoint.position if checkpoint else 'weights only'}, {analyzed.name.replace('_', ' ')})",
+        heading=f"{stored.path} ({position}, {analyzed.name.replace('_', ' ')})",
         check_recorded_loss=check_loss,
     )
 

@@ -29,6 +29,7 @@ from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_match import check_same_ids
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.evaluation.text import compute_text_loss, generate_text
 from llama_c4.log import get_logger
@@ -121,7 +122,9 @@ class LoadedRun:
                     f"tokenizer (`llama-c4 prepare data.tokenizer={tokenizer} data.cache_dir=FOLDER`), and add "
                     "data.cache_dir=FOLDER."
                 )
-            return TokenCache.open(Path(self.config.data.cache_dir))
+            cache = TokenCache.open(Path(self.config.data.cache_dir))
+            check_same_ids(cache, self.tokenizer, vocab_size=self.config.model.vocab_size, model=self.path)
+            return cache
         identity = None if self.state is None else self.state.header.cache_identity
         return open_trained_cache(self.config, identity, checkpoint=self.path)
 

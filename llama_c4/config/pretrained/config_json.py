@@ -49,21 +49,22 @@ _REASONS = {
     "quantization_config": "quantized weights are not supported; use the unquantized model",
     "auto_map": "the model needs its own code, which is never run",
 }
-_IGNORED_FIELDS = frozenset(
+_IGNORED_FIELDS = (
     # Provenance, and options of transformers that do not change the logits.
-    "model_type transformers_version transformers.js_config is_llama_config _name_or_path name_or_path _commit_hash "
-    "_from_model_config unsloth_version unsloth_fixed use_cache pretraining_tp gradient_checkpointing pad_token_id "
-    "unk_token_id sep_token_id tokenizer_class attn_implementation _attn_implementation_autoset "
-    "_flash_attn_2_enabled output_attentions output_hidden_states return_dict chunk_size_feed_forward torchscript "
-    "use_bfloat16 tf_legacy_loss is_decoder tie_encoder_decoder cross_attention_hidden_size decoder_start_token_id "
-    "id2label label2id problem_type finetuning_task task_specific_params prefix "
+    "model_type", "transformers_version", "transformers.js_config", "is_llama_config", "_name_or_path", "name_or_path",
+    "_commit_hash", "_from_model_config", "unsloth_version", "unsloth_fixed", "use_cache", "pretraining_tp",
+    "gradient_checkpointing", "pad_token_id", "unk_token_id", "sep_token_id", "tokenizer_class", "attn_implementation",
+    "_attn_implementation_autoset", "_flash_attn_2_enabled", "output_attentions", "output_hidden_states", "return_dict",
+    "chunk_size_feed_forward", "torchscript", "use_bfloat16", "tf_legacy_loss", "is_decoder", "tie_encoder_decoder",
+    "cross_attention_hidden_size", "decoder_start_token_id", "id2label", "label2id", "problem_type", "finetuning_task",
+    "task_specific_params", "prefix",
     # Defaults of `generate`, which older versions of transformers stored here.
-    "max_length min_length do_sample early_stopping num_beams num_beam_groups diversity_penalty temperature top_k "
-    "top_p typical_p repetition_penalty length_penalty no_repeat_ngram_size encoder_no_repeat_ngram_size "
-    "bad_words_ids num_return_sequences output_scores return_dict_in_generate forced_bos_token_id "
-    "forced_eos_token_id remove_invalid_values exponential_decay_length_penalty suppress_tokens "
-    "begin_suppress_tokens".split()
-)
+    "max_length", "min_length", "do_sample", "early_stopping", "num_beams", "num_beam_groups", "diversity_penalty",
+    "temperature", "top_k", "top_p", "typical_p", "repetition_penalty", "length_penalty", "no_repeat_ngram_size",
+    "encoder_no_repeat_ngram_size", "bad_words_ids", "num_return_sequences", "output_scores", "return_dict_in_generate",
+    "forced_bos_token_id", "forced_eos_token_id", "remove_invalid_values", "exponential_decay_length_penalty",
+    "suppress_tokens", "begin_suppress_tokens",
+)  # fmt: skip
 _ROPE_FIELDS = {
     "default": (),
     "linear": ("factor",),
@@ -206,7 +207,7 @@ def _read_window(reader: _FieldReader) -> int | None:
 def _translate_rope(
     fields: Mapping[str, Any], reader: _FieldReader, errors: list[str], max_positions: int
 ) -> dict[str, Any]:
-    """Read `rope_theta` and `rope_scaling` (transformers 4) and `rope_parameters` (transformers 5), which must agree."""
+    """Read `rope_theta` and `rope_scaling` (transformers 4) and `rope_parameters` (version 5), which must agree."""
     values = {"rope_theta": fields["rope_theta"]} if "rope_theta" in fields else {}
     prefix = ""
     for name in ("rope_scaling", "rope_parameters"):

@@ -41,7 +41,9 @@ VARIANTS: dict[str, dict[str, Any]] = {
 def test_sharded_models_give_the_logits_of_transformers(variant: str, tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     torch.manual_seed(0)
-    model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(**SHAPE | VARIANTS[variant]))
+    model = transformers.AutoModelForCausalLM.from_config(
+        transformers.AutoConfig.for_model(**SHAPE | VARIANTS[variant])
+    )
     for parameter in model.parameters():
         if parameter.dim() == 1:
             parameter.data.normal_(1.0, 0.3)

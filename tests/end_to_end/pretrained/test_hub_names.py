@@ -31,6 +31,15 @@ def test_a_name_is_pinned_to_its_commit_and_loads_offline(hub: Hub, monkeypatch:
         load("org/other")
 
 
+def test_shards_are_downloaded_and_load_offline(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = load(hub.folder).loss("the cat")
+    (hub.folder / "model.safetensors").rename(hub.folder / "shard.safetensors")
+    (hub.folder / "model.safetensors.index.json").write_text('{"weight_map": {"a": "shard.safetensors"}}')
+    assert load("org/tiny").loss("the cat") == expected
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    assert load("org/tiny").loss("the cat") == expected
+
+
 def test_a_local_path_takes_precedence(hub: Hub) -> None:
     shutil.copytree(hub.folder, "org/tiny")
     assert load("org/tiny").path == Path("org/tiny/model.safetensors") and not hub.requested
@@ -68,7 +77,7 @@ def test_an_unsupported_model_is_rejected_before_its_weights_download(hub: Hub) 
 
 
 def test_commands_accept_a_name_and_leave_the_hub_cache_unchanged(
-    hub: Hub, texts: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    hub: Hub, texts: list[str], micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tokenizer = f"data.tokenizer={hub.folder / 'tokenizer.json'}"
     assert main(["prepare", *(o for o in texts if not o.startswith("data.tokenizer=")), tokenizer]) == 0
@@ -80,6 +89,7 @@ def test_commands_accept_a_name_and_leave_the_hub_cache_unchanged(
     cache = f"data.cache_dir={tmp_path / 'cache'}"
     for options in (["analysis.measures=[alignment]"], ["analysis.measures=[line]"], ["--at", "all"]):
         assert main(["analyse", "org/tiny", cache, *options]) == 2
+    assert main(["analyse", "org/tiny", f"data.cache_dir={micro_cache}", *QUICK]) == 2  # not the model's tokenizer
     assert not Path("outputs").exists()
     assert main(["generate", "org/tiny", "--tokens", "3"]) == main(["evaluate", "org/tiny", cache]) == 0
     assert f"org/tiny@{COMMIT}" in capsys.readouterr().out
