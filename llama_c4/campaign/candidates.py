@@ -99,6 +99,11 @@ def compose_stage_candidates(
             )
             try:
                 config = compose_config([*overrides, *hydra_overrides])
+                if config.training.branch_from is not None:
+                    raise ConfigError(
+                        f"training.branch_from={config.training.branch_from}: a campaign needs independent seeds, but "
+                        "branches share their trunk. Use a sweep (-m), or training.init_from."
+                    )
                 config = adapt_to_campaign(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
                 check_job(config)
                 candidates.append(

@@ -138,6 +138,12 @@ def test_an_error_starts_with_its_dotted_key(tree: dict[str, Any], key: str, val
     assert any(re.match(pattern, error) for error in errors), errors
 
 
+def test_branches_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
+    tree["overrides"] += ["training.branch_from=trunk", f"training.source_digest={'a' * 64}"]
+    with pytest.raises(ConfigError, match=r"training\.branch_from=trunk: a campaign needs independent seeds"):
+        compose_candidates(parse(tree), tmp_path)
+
+
 def test_all_candidates_are_composed_and_a_shared_error_is_reported_once(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"].append("optim.typo=1")
     tree["stages"]["first"]["axes"]["optim.weight_decay"] = [0, -1]

@@ -69,7 +69,7 @@ OTHER_CHANGES = {
 COUPLED = {  # changed together with another key
     "training.total_tokens", "training.epoch_tokens", "lr_schedule.warmup_fraction", "data.buffer_size_mib",
     "training.checkpoint_policy", "training.checkpoint_every_epochs", "training.checkpoint_epochs", "training.extend",
-    "data.loader", "dynamics.token_losses", "evaluation.sample_blocks",
+    "data.loader", "dynamics.token_losses", "evaluation.sample_blocks", "training.init_from", "training.branch_from",
 }  # fmt: skip
 BASE = compose_config([])
 PACKED = ["topology=packed4_awc"]

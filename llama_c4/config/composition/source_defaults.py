@@ -1,6 +1,6 @@
 """Take default settings from the source that `training.init_from` or `training.branch_from` names.
 
-This module determines which settings the user has chosen. `run/sources/defaults.py` fills in the others.
+This module determines which settings the user has chosen. `run/hydra/source_settings.py` fills in the others.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def apply_source_defaults(
     ((kind, name),) = names.items()
     if not isinstance(name, str) or not name:  # validation reports it
         return Inherited()
-    from llama_c4.run.sources.defaults import inherit_settings  # reads tensors, so it imports torch
+    from llama_c4.run.hydra.source_settings import inherit_settings  # reads tensors, so it imports torch
 
     name = os.path.expanduser(name)  # noqa: PTH111 - Path raises for an unknown user
     return inherit_settings(config, "init" if kind == "init" else "branch", name, list_chosen(), get_run_node)

@@ -41,7 +41,10 @@ _FIXED_IN_BRANCH = {
 def list_changes(config: RunConfig, parent: RunConfig) -> dict[str, str]:
     """Map each recipe setting that differs from the parent's to `key: parent's value → the run's value`."""
     changes = diff_settings(select_settings(parent, "recipe"), select_settings(config, "recipe"))
-    return {key: change for key, change in changes.items() if key != "training.source_digest"}
+    changes.pop("training.source_digest", None)
+    if getattr(parent.data, "tokenizer", None) == getattr(config.data, "tokenizer", None):
+        changes.pop("data.tokenizer", None)  # a local tokenizer is not in the recipe of a run with training.init_from
+    return changes
 
 
 def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> None:

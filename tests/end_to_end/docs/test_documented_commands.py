@@ -71,6 +71,8 @@ def text_run(run: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def check_train_py(words: list[str], run: Path) -> None:
     words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # created by `llama-c4 benchmark`
+    if any(word.startswith(("training.init_from=", "training.branch_from=")) for word in words):
+        words.append(f"training.source_digest={'a' * 64}")  # so that the source need not exist
     if "--config-dir" in words:
         index = words.index("--config-dir")
         experiment = run.parent / words[index + 1] / "experiment"

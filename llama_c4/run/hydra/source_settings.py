@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -70,6 +71,7 @@ def inherit_settings(
     except CheckpointError as error:  # a run that has already started does not need its source
         origin, source_error = _find_recorded_origin(kind, name, get_run_node(), error), error
     parent = restore_config(dict(origin.config))
+    origin = replace(origin, config=asdict(cast("Any", parent)))  # an older origin.json lacks the newer settings
     groups = _BRANCH_GROUPS if kind == "branch" else ("model",)
     values = flatten_keys(origin.config)
     if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):
@@ -89,13 +91,14 @@ def inherit_settings(
     for group in groups:
         section = origin.config[group]
         is_selected = group in chosen or config[group].get("name") == "custom"
+        is_same_variant = not is_selected or section.get("name") == config[group].get("name")
         if "name" in section and not is_selected:  # the source's variant, which may have other keys
             sections[group] = dict(section)
             _replace_variant(config[group], section, [key for key in chosen if key.startswith(f"{group}.")])
         for key, value in values.items():
             head, _, rest = key.partition(".")
             field = rest.partition(".")[0]
-            is_known = field in config[group].keys() or section.get("name") == config[group].get("name")  # noqa: SIM118
+            is_known = is_same_variant or field in config[group].keys()  # noqa: SIM118 - `in` would resolve the value
             if head == group and is_known and not (is_selected and rest == "name"):
                 OmegaConf.update(config, key, value, merge=False, force_add=True)
                 keys.add(key)
