@@ -32,7 +32,7 @@ RECIPE_CHANGES = {
     "optim.weight_decay": "0", "optim.grad_clip": "null", "lr_schedule.warmup_steps": "311",
     "lr_schedule.min_lr_ratio": "0", "data.shard_tokens": "99", "data.eos_token": "x", "data.shuffle_documents": "1",
     "data.shuffle_seed": "1", "data.dataset": "x", "data.dataset_config": "x", "data.revision": "a" * 40,
-    "data.tokenizer_revision": "a" * 40, "data.tokenizer": "x.json", "data.shuffle_group_size": "3",
+    "data.tokenizer_revision": "a" * 40, "data.shuffle_group_size": "3",
     "training.tokens_per_parameter": "21", "training.epoch_tokens_per_parameter": "1",
     "training.epoch_boundary": "whole_updates", "training.batch_tokens": "1024", "runtime.seed": "1",
     "runtime.precision": "float32", "runtime.deterministic": "true",
@@ -70,6 +70,7 @@ COUPLED = {  # changed together with another key
     "training.total_tokens", "training.epoch_tokens", "lr_schedule.warmup_fraction", "data.buffer_size_mib",
     "training.checkpoint_policy", "training.checkpoint_every_epochs", "training.checkpoint_epochs", "training.extend",
     "data.loader", "dynamics.token_losses", "evaluation.sample_blocks", "training.init_from", "training.branch_from",
+    "data.tokenizer",
 }  # fmt: skip
 BASE = compose_config([])
 PACKED = ["topology=packed4_awc"]
@@ -133,6 +134,7 @@ def test_published_identities_are_stable(overrides: list[str], start: str) -> No
 @pytest.mark.parametrize(
     ("base", "change", "keys"),
     [
+        (["data=sample"], ["data.tokenizer=x.json"], ["data.tokenizer"]),
         (PACKED, ["topology.name=complete"], ["topology.name"]),
         (PACKED, ["topology.scheme=atc"], ["topology.scheme"]),
         (PACKED, ["topology.num_workers=8", "training.micro_batch_size=16"], ["topology.num_workers"]),
@@ -147,7 +149,7 @@ def test_published_identities_are_stable(overrides: list[str], start: str) -> No
         ),
     ],
 )
-def test_a_packed_recipe_setting_changes_the_identity_and_is_named(
+def test_a_recipe_setting_of_a_variant_changes_the_identity_and_is_named(
     base: list[str], change: list[str], keys: list[str]
 ) -> None:
     a, b = compose_config(base), compose_config([*base, *change])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation import rules, validate, worker_rules
@@ -16,6 +16,7 @@ from llama_c4.config.validation.rules import check_rules
 
 FILES = ["data=c4_files", "data.files=corpus"]
 DETERMINISTIC = ["runtime.deterministic=true"]
+SAVED = to_yaml(compose_config([]))
 HUB = "TinyLlama/TinyLlama-1.1B-intermediate-step-1431k-3T"
 
 PACKED = ["topology=packed4_awc"]
@@ -210,6 +211,16 @@ def test_violated_rule_suggests_a_fix(overrides: list[str], expected: str) -> No
     assert expected in str(caught.value) and len(caught.value.messages) == 1
 
 
+def unpin_saved_tokenizer() -> RunConfig:
+    """Set a branch in a saved config. Only composition replaces a branch by its commit."""
+    return parse_config(SAVED, ["data.tokenizer_revision=main"], source=Path("config.yaml"))
+
+
+def test_a_saved_config_needs_the_commit_of_its_tokenizer() -> None:
+    with pytest.raises(ConfigError, match="commit hash"):
+        unpin_saved_tokenizer()
+
+
 @pytest.mark.slow
 def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     reached = set()
@@ -224,6 +235,8 @@ def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.Monkey
     for overrides, _ in VIOLATIONS:
         with pytest.raises(ConfigError):
             compose_config(overrides)
+    with pytest.raises(ConfigError):
+        unpin_saved_tokenizer()
     for file in (rules.__file__, worker_rules.__file__):
         yields = [node.lineno for node in ast.walk(ast.parse(Path(file).read_text())) if isinstance(node, ast.Yield)]
         assert [line for line in yields if (file, line) not in reached] == []
