@@ -27,8 +27,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_format(parser)
     add_pairing(parser)
     add_pool_code(parser)
-    help_text = "compare only the results of `evaluate --tasks`, item by item; default: all tasks that the runs share"
-    parser.add_argument("--tasks", nargs="*", action="extend", metavar="TASKS", help=help_text)
+    help_text = "compare only these comma-separated tasks of `evaluate --tasks`, item by item; default: all shared"
+    parser.add_argument("--tasks", nargs="?", const="", action="append", metavar="TASKS", help=help_text)
     help_text = "compare the losses that `evaluate RUN data.cache_dir=FOLDER` has measured, such as on a test set"
     parser.add_argument("--cache", type=Path, metavar="FOLDER", help=help_text)
     add_table_options(parser)

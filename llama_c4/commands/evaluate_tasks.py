@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from llama_c4.commands.command import DEFAULT_OUTPUT_DIR
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, resolve_run_path
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
@@ -55,7 +55,7 @@ def add_task_arguments(parser: ArgumentParser) -> None:
         "score lm-evaluation-harness tasks instead of the validation loss: comma-separated tasks, groups, tags, "
         f"patterns or YAML files; default: {DEFAULT_TASKS}"
     )
-    add("tasks", help_text, nargs="*", action="extend", metavar="TASKS")
+    add("tasks", help_text, nargs="?", const=DEFAULT_TASKS, action="append", metavar="TASKS")
     add("include_path", "also look for task definitions in this folder", action="append", metavar="DIR")
     add("limit", "score only the first N items of each task, or a fraction if N < 1", type=_parse_limit, metavar="N")
     add("num_fewshot", "put N solved examples in each prompt; default: as the task defines", type=int, metavar="N")
@@ -100,10 +100,11 @@ def read_task_options(args: Namespace) -> TaskOptions | None:
             raise ConfigError(f"{', '.join(flags)}: applies only to downstream tasks. {hint}, or remove the option.")
         return None
     require_harness("--tasks")
-    # `--tasks` takes several words, as in the harness, so it also receives the overrides that follow it.
-    overrides = [word for word in args.tasks if "=" in word and not Path(word).exists()]
-    args.rest = [*args.rest, *overrides]
-    words = [word for word in args.tasks if word not in overrides] or [DEFAULT_TASKS]
+    # The harness also accepts `--tasks a b`, and a bare `--tasks` may be followed by an override.
+    words = [word for word in args.tasks if "=" not in word or Path(word).exists()] or [DEFAULT_TASKS]
+    args.rest = [*args.rest, *(word for word in args.tasks if word not in words)]
+    words += filter(_is_task_name, args.rest)
+    args.rest = [word for word in args.rest if not _is_task_name(word)]
     names = [os.path.expanduser(name.strip()) for word in words for name in word.split(",") if name.strip()]  # noqa: PTH111
     folders = [str(Path(folder).expanduser()) for folder in args.include_path or ()]
     errors = [f"--include_path {path}: no such folder. Check the path." for path in folders if not Path(path).is_dir()]
@@ -126,6 +127,13 @@ def read_task_options(args: Namespace) -> TaskOptions | None:
     if errors:
         raise ConfigError(*errors)
     return TaskOptions(**given | {"tasks": names, "include_path": folders})
+
+
+def _is_task_name(word: str) -> bool:
+    """Check whether a positional argument names a task instead of a model or an override."""
+    if "=" in word or word.startswith(("-", "~hydra")):
+        return False
+    return word.endswith((".yaml", ".yml")) or ("/" not in word and not resolve_run_path(word).exists())
 
 
 def run_tasks(

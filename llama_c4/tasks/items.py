@@ -135,7 +135,11 @@ def build_scores(
         with np.errstate(over="ignore"):
             value, *interval = (np.exp(numbers) if kind == "exp" else numbers).tolist()
         chance = None
-        if metric in _ACCURACIES and all(item["choices"] for item in members):
+        if (
+            metric in _ACCURACIES
+            and all(item["choices"] for item in members)
+            and any(item["answers"] for item in members)
+        ):
             chance = sum(
                 weight * fmean(len(item["answers"]) / item["choices"] for item in items_by_task[task])
                 for task, weight in weights.items()

@@ -75,14 +75,9 @@ class TaskSuite:
         weights_digest = compute_weights_digest(run.language_model.state_dict())[:16]
         for name, loaded in self._entries.items():
             tasks = loaded["tasks"]
-            output = self._run_harness(name, loaded, model)
-            items = [
-                item
-                for task in sorted(tasks)
-                for item in build_items(task, tasks[task], output["samples"][task], model.truncated)
-            ]
+            items, harness_scores = self._run_harness(name, loaded, model)
             configs = {task: [tasks[task].VERSION, *map(tasks[task].get_config, _SCORING_KEYS)] for task in tasks}
-            scores = build_scores(loaded, items, output["results"])
+            scores = build_scores(loaded, items, harness_scores)
             result = TaskResult(
                 name=name,
                 model=str(run.path),
@@ -103,12 +98,16 @@ class TaskSuite:
             )
             yield result, items
 
-    def _run_harness(self, name: str, loaded: dict[str, Any], model: HarnessModel) -> Any:
-        for task in loaded["tasks"].values():
+    def _run_harness(self, name: str, loaded: dict[str, Any], model: HarnessModel) -> tuple[list[Item], Any]:
+        tasks, items = loaded["tasks"], []
+        for task in tasks.values():
             task.set_fewshot_seed(DEFAULT_OTHER_SEED)
         try:
             with _use_harness_seeds():
-                return lm_eval.evaluate(lm=model, task_dict=loaded, limit=self._limit, bootstrap_iters=0)
+                output = lm_eval.evaluate(lm=model, task_dict=loaded, limit=self._limit, bootstrap_iters=0)
+                for task_name in sorted(tasks):
+                    items += build_items(task_name, tasks[task_name], output["samples"][task_name], model.truncated)
+            return items, output["results"]
         except (UserError, TrainingError):
             raise
         except Exception as error:  # a task's templates and code run on every document, and raise unrelated types

@@ -119,6 +119,12 @@ def test_seed_variance_overrules_a_narrow_item_interval(tmp_path, compare):
     assert output["warnings"] == ["unevaluated has no task results; it is left out"]
 
 
+def test_tasks_option_may_precede_the_runs(runs, compare):
+    for run in runs:
+        add_result(run, DIFFICULTY)
+    assert "inconclusive" in compare("--tasks", "quiz", *runs)
+
+
 def test_missing_or_corrupt_results_give_one_error(runs, compare):
     file = add_result(runs[0], DIFFICULTY)
     assert "at least two runs" in compare(*runs, "--tasks", code=2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import math
 import random
@@ -81,6 +82,23 @@ def test_tags_groups_patterns_and_fractions_select_items(evaluate, run, workspac
     assert group["suite", "acc"]["chance"] == 0.375 and group["quiz", "acc"]["is_subtask"]
     assert {task for task, _ in evaluate(run, str(workspace / "tasks" / "pa*.yaml"))} == {"pairs", "pages"}
     assert {task for task, _ in evaluate(run, "cloz?")} == {"cloze"}
+
+
+@slow
+def test_tasks_may_precede_the_run_or_be_separated_by_spaces(harness, run, workspace, capsys):
+    options = ["--include_path", str(workspace / "tasks"), "--limit", "2", "--json"]
+    for arguments in (["--tasks", "quiz,cloze", str(run)], [str(run), "--tasks", "quiz", "cloze", "runtime.threads=1"]):
+        assert main(["evaluate", *arguments, *options]) == 0
+        assert [result["name"] for result in json.loads(capsys.readouterr().out)] == ["quiz", "cloze"]
+
+
+@slow
+def test_run_that_is_training_keeps_its_wandb_run_to_itself(evaluate, run, caplog):
+    (run / "wandb.json").write_text('{"id": "live", "mode": "offline"}')
+    with (run / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        evaluate(run, "cloze")
+    assert "wandb-sync" in caplog.text and not (run / "wandb").exists() and read_items(run / "tasks")
 
 
 @slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import os
+import shutil
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -58,7 +59,8 @@ def test_run_and_its_export_match_the_hf_back_end(
 ):
     tasks = ["quiz", "cloze", "writing"] + ([] if num_fewshot else ["pairs"])
     reference = run_harness(harness, load_reference(str(exported)), workspace / "tasks", tasks, num_fewshot=num_fewshot)
-    for path, batch_size in ((trained, "auto"), (exported, "3")):
+    foreign = Path(shutil.copytree(exported, tmp_path / "models" / "foreign", ignore=shutil.ignore_patterns("*.yaml")))
+    for path, batch_size in ((trained, "auto"), (exported, "3"), (foreign, "1")):
         options = ["--num_fewshot", str(num_fewshot), "--batch_size", batch_size]
         scores = evaluate(path, ",".join(tasks), *options, "--output_path", str(tmp_path / path.name))
         assert_equal_items(read_items(tmp_path / path.name), reference)
