@@ -36,6 +36,7 @@ _BRANCH_GROUPS = (
 )  # fmt: skip
 _NOT_INHERITED = (
     *COUNTED_KEYS,
+    "training.share_trunk",
     *(f"training.{name}" for name in ("init_from", "branch_from", "source_digest", "extend", "stop_", "checkpoint_")),
     *(f"runtime.{name}" for name in ("device", "compile", "cuda_graph", "processes", "threads", "tuned_for")),
     *("runtime.allocator", "runtime.mkl", "logging.progress", "logging.wandb"),

@@ -132,6 +132,18 @@ def test_custom_model_with_dropout_and_buffers(micro_cache: Path) -> None:
         fit(BRANCH, custom_models.select("Irregular")[0])
 
 
+def test_callback_keeps_its_state(base: list[str]) -> None:
+    callback = "callbacks.average._target_=tests.end_to_end.extensions.plugins.Average"
+    fit(*base, callback, *KEEP_EPOCHS)
+    fit(BRANCH, callback, stop_at=0)
+    assert_continues(fit(BRANCH, callback), PARENT, 5)
+
+
+def test_branch_from_a_wsd_trunk_file(base: list[str]) -> None:
+    fit(*base, "lr_schedule=wsd", "lr_schedule.decay_fraction=0.5", "training.share_trunk=true", "run.name=parent")
+    assert_continues(fit(f"training.branch_from={PARENT}/trunk.pt"), PARENT, 10)
+
+
 def test_two_ranks_continue_their_parent(base: list[str], train: Command) -> None:
     for overrides in [*base, *KEEP_EPOCHS], [BRANCH, "run.name=branch", "runtime.threads=1"]:
         done = train(*overrides, "runtime.processes=2", cwd=Path.cwd())
@@ -237,7 +249,7 @@ def test_stored_config_never_reaches_a_resolver(base: list[str]) -> None:
     fit(*base, *KEEP_EPOCHS)
     shutil.copytree(EPOCH_1, "weights", ignore=shutil.ignore_patterns("state.pt"))
     file = Path("weights/config.yaml")
-    file.write_text(file.read_text().replace("name: parent", "name: ${oc.env:HOME}"))
+    file.write_text(file.read_text().replace("name: parent", "name: '${oc.env:HOME}'"))
     with pytest.raises(ConfigError, match="cannot be inherited"):
         compose_config(["training.init_from=weights"])
 

@@ -52,7 +52,7 @@ def test_every_engine_starts_from_the_weights_at_update_zero(base: list[str], mi
     assert hash_files(PARENT) == before
     origin = read_origin(packed)
     assert origin is not None and (origin.kind, origin.update, origin.targets) == ("init", 0, 0)
-    with pytest.raises(ConfigError, match="independent models.* Name one worker"):
+    with pytest.raises(ConfigError, match=r"independent models.* Name one worker"):
         compose_config([f"training.init_from={packed}"])
 
 
@@ -99,7 +99,7 @@ def test_run_with_a_trained_tokenizer_gives_it_to_another_corpus() -> None:
     assert llama_c4.load(run).loss("the cat sat") == llama_c4.load(PARENT).loss("the cat sat")
 
     llama_c4.prepare(compose_config(text_overrides(Path("third"), Path("foreign"), Path("outputs"))))
-    with pytest.raises(DataError, match="data.cache_dir=foreign has another tokenizer than the source"):
+    with pytest.raises(DataError, match=r"data\.cache_dir=foreign has another tokenizer than the source"):
         fit(INIT, "data.cache_dir=foreign", *TINY_RUN, "run.name=rejected")
     assert not Path("outputs/rejected").exists()
 
