@@ -35,6 +35,7 @@ SIZES = {
     "tiny": f"model=tiny {EAGER}",
     "20m": f"model=20m {EAGER}",
     "90m": f"model=90m {EAGER}",
+    "GQA, QK-norm, untied": f"model=20m {EAGER} model.num_kv_heads=1 model.qk_norm=true model.tie_embeddings=false",
     "eight workers of 20m": f"model=20m {EAGER} {EIGHT_WORKERS}",
 }
 
