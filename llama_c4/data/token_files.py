@@ -23,7 +23,7 @@ import numpy as np
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TokenFilesConfig
-from llama_c4.data.cache import Tokens
+from llama_c4.data.cache import TokenDtype, Tokens
 from llama_c4.data.fixed_set_files import TOKENS_FILE
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.sources.documents import SourceFile
@@ -34,7 +34,7 @@ MAGIC, VERSION = 20240520, 1
 _HEADER_INTS = 256
 _PIECE_TOKENS = 1 << 24
 _LLAMA3_MAGIC = 20240801
-_FORMATS = {MAGIC: (VERSION, np.dtype("<u2")), _LLAMA3_MAGIC: (7, np.dtype("<u4"))}
+_FORMATS: dict[int, tuple[int, TokenDtype]] = {MAGIC: (VERSION, np.dtype("<u2")), _LLAMA3_MAGIC: (7, np.dtype("<u4"))}
 """Magic number → version and token type."""
 _NANOGPT_NAMES = ("train.bin", "val.bin")
 _FINEWEB_PATTERNS = {"train": "fineweb_train_*.bin", "validation": "fineweb_val_*.bin"}

@@ -127,6 +127,8 @@ def _derive_from_hub(config: DictConfig, name: str, revision: str | None, explic
     try:
         file = _download_once(repository, revision)
     except DataError as error:
+        if revision is None and os.path.isdir(os.path.dirname(name)):  # noqa: PTH112, PTH120 - no errors
+            raise DataError(f"{error} If you meant a folder: {name} does not exist.") from error
         if not is_pinned or named_revision:
             raise
         _warn_once(f"{error} data.eos_token and model.vocab_size were not derived from the tokenizer.")

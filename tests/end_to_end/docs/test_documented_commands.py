@@ -30,6 +30,7 @@ from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
 from tests.end_to_end.docs.test_documentation import DOCUMENTS, commands
@@ -73,6 +74,9 @@ def check_train_py(words: list[str], run: Path) -> None:
     words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # created by `llama-c4 benchmark`
     if any(word.startswith(("training.init_from=", "training.branch_from=")) for word in words):
         words.append(f"training.source_digest={'a' * 64}")  # so that the source need not exist
+    if any(word.startswith("data.tokenizer=") and is_on_hub(word.partition("=")[2]) for word in words):
+        # Give everything that would be derived, so that neither the Hub nor a run of that name is needed.
+        words = [f"data.tokenizer_revision={'a' * 40}", "data.eos_token=x", "model.vocab_size=50257", *words]
     if "--config-dir" in words:
         index = words.index("--config-dir")
         experiment = run.parent / words[index + 1] / "experiment"
