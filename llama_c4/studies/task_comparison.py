@@ -118,7 +118,7 @@ def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: b
     for path in paths:
         run_dir = find_run_folder(path)
         if holds_task_results(path):
-            results = read_results(path, warnings)
+            results: Results = read_results(path, warnings)
             if len({result.weights_digest for result in results.values()}) > 1:
                 raise DataError(f"{path} holds the results of several models. Pass result files, or one folder each.")
         elif run_dir is not None and run_dir != path:

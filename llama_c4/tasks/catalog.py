@@ -51,7 +51,7 @@ def load_tasks(names: Sequence[str], include_paths: Sequence[str]) -> dict[str, 
         specs += map(str, files[name])
         for match in matches:
             specs += sorted(manager.task_index[match].tags) if match in manager.all_tags else [match]
-    loaded, sources = {}, {}
+    loaded, sources = {}, dict[str, str]()
     for spec in dict.fromkeys(specs):
         config = configs.get(Path(spec), {})
         name = config.get("group") or config.get("task") or spec

@@ -92,7 +92,7 @@ def _share_ties(task: Any, sample: Sample, choices: Sequence[str]) -> dict[str, 
     shared, tolerance = {}, 2 * TIE_BREAK * (1 + np.abs(values).max())
     for metric in sample["metrics"]:
         scores = normalized.get(metric, conditional)
-        best = np.flatnonzero(scores >= scores.max() - tolerance)
+        best = np.flatnonzero(scores >= scores.max() - tolerance).tolist()
         if len(best) > 1 and _is_finite(sample[metric]):
             margin = 1e4 * tolerance  # still decisive after a division by the length
             shared[metric] = fmean(_process_with_winner(task, sample, choice, margin)[metric] for choice in best)
@@ -126,7 +126,7 @@ def build_scores(
     def build_score(name: str, metric: str, weights: dict[str, float], kind: Kind, is_higher: bool | None) -> Score:
         members = [item for task in weights for item in items_by_task[task]]
         if kind == "other":
-            value = harness_scores.get(name, {}).get(metric if "," in metric else f"{metric},none")
+            value = harness_scores.get(name, {}).get(metric if "," in metric else f"{metric},none", math.nan)
             estimate = Estimate(float(value) if _is_finite(value) else math.nan, None)
         else:
             parts = [ratios[task, metric] for task in weights]
