@@ -96,13 +96,16 @@ class LocalCluster:
         if (lock := _try_driver_lock(folder)) is not None:
             lock.release()
         with (jobs_folder(folder) / "driver.log").open("ab") as log_file:
-            subprocess.Popen(
+            driver = subprocess.Popen(
                 [sys.executable, "-u", "-m", "llama_c4.launch.local", str(folder.resolve())],
                 stdin=subprocess.DEVNULL,
                 stdout=log_file,
                 stderr=log_file,
                 start_new_session=True,
             )
+        # The next command counts the pending jobs as queued only once a driver holds the lock.
+        while driver.poll() is None and is_locked(jobs_folder(folder) / LOCK_FILE) is False:
+            time.sleep(POLL_SECONDS / 4)
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
         """Start jobs as devices become free, until no job is running and none can start.

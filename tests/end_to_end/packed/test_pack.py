@@ -63,7 +63,9 @@ def solo(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def assert_same_run(packed: Path, solo: Path) -> None:
     """Assert equal file names and recipe identity, and equal records up to rounding."""
-    assert {p.relative_to(packed) for p in packed.rglob("*")} == {p.relative_to(solo) for p in solo.rglob("*")}
+    # A WSD run keeps no trunk if only some of its attempts were in a pack.
+    files = [{p.relative_to(run) for p in run.rglob("*") if p.name != "trunk.pt"} for run in (packed, solo)]
+    assert files[0] == files[1]
     for actual, expected in zip(records(packed), records(solo), strict=True):
         assert actual == {k: pytest.approx(v, rel=1e-9) if isinstance(v, float) else v for k, v in expected.items()}
     actual, expected = (json.loads((folder / "result.json").read_text()) for folder in (packed, solo))

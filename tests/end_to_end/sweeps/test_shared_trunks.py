@@ -24,6 +24,8 @@ pytestmark = pytest.mark.slow
 WSD = ["lr_schedule=wsd", "lr_schedule.decay_fraction=0.3", "training.epoch_tokens=512", "logging.progress=off"]
 SHORT, MIDDLE, LONG = 1024, 1536, 2048
 SCRATCH = "training.share_trunk=false"
+ANY_SOURCE = "run.code_change=accept"
+"""For runs in several processes, each of which hashes the source: a developer may edit it during the test."""
 
 
 def overrides(cache: Path, runs: Path, budget: object, *extra: str) -> list[str]:
@@ -95,7 +97,7 @@ def test_a_killed_sweep_shares_its_trunks_and_equals_training_from_scratch(
     micro_cache: Path, tmp_path: Path, start: Start, variant: list[str], shared: tuple[int, int]
 ) -> None:
     runs = tmp_path / "runs"
-    sweep = ["-m", *overrides(micro_cache, runs, f"{LONG},{SHORT},{MIDDLE}", *variant)]
+    sweep = ["-m", *overrides(micro_cache, runs, f"{LONG},{SHORT},{MIDDLE}", *variant), ANY_SOURCE]
     # The first kill comes right after the short run has saved its trunk, the second after the long run adopted one.
     for marker in (runs / f"h{SHORT}" / "trunk.pt", runs / f"h{LONG}" / "lineage.jsonl"):
         process = start(*sweep, pauses_at=marker)
@@ -245,10 +247,10 @@ def test_preflight_shows_the_saving(micro_cache: Path, short: Path, capsys: pyte
 def test_local_jobs_wait_for_shorter_runs_of_their_own_and_an_earlier_sweep(
     micro_cache: Path, tmp_path: Path, scratch: Path, train: Command
 ) -> None:
-    launcher = ["-m", "hydra/launcher=submitit_local", "hydra.launcher.slots=2"]
+    launcher = ["-m", "hydra/launcher=submitit_local", "hydra.launcher.slots=2", ANY_SOURCE]
     first = train(*launcher, "hydra.launcher.detach=true", *overrides(micro_cache, tmp_path, SHORT))
     second = train(*launcher, *overrides(micro_cache, tmp_path, f"{LONG},{MIDDLE}"))
     assert (first.returncode, second.returncode) == (0, 0), second.stderr
     starts = [read_start(tmp_path / f"h{budget}") for budget in (MIDDLE, LONG)]
-    assert starts == [(f"h{SHORT}", 5), (f"h{MIDDLE}", 8)]
+    assert starts == [(f"h{SHORT}", 5), (f"h{MIDDLE}", 8)], (tmp_path / f"h{MIDDLE}" / "run.log").read_text()
     assert_same_run(tmp_path / f"h{LONG}", scratch)

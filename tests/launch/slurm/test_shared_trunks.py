@@ -9,7 +9,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from tests.end_to_end.sweeps.test_shared_trunks import LONG, MIDDLE, SHORT, overrides, read_start
+from tests.end_to_end.sweeps.test_shared_trunks import ANY_SOURCE, LONG, MIDDLE, SHORT, overrides, read_start
 from tests.launch.slurm.cluster import TestCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
@@ -19,7 +19,7 @@ def test_longer_runs_wait_without_an_allocation_and_outlive_a_cancelled_shorter_
     slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path
 ) -> None:
     def run_sweep(budgets: object, *extra: str) -> int:
-        launcher = ["hydra/launcher=slurm", "launch.partition=main", "launch.cpus=1"]
+        launcher = ["hydra/launcher=slurm", "launch.partition=main", "launch.cpus=1", ANY_SOURCE]
         return main(["train", "-m", *launcher, *overrides(micro_cache, tmp_path, budgets), *extra])
 
     with slurm.drained():
