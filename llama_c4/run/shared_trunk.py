@@ -107,7 +107,7 @@ class TrunkSharing:
 
     def load(self) -> LoadedTrunk | None:
         """Load the longest trunk that a run without checkpoints can start from, and log why others are not used."""
-        if not shares_trunks(self._config) or list_checkpoints(self._folder):
+        if not shares_trunks(self._config) or self._config.training.source_digest or list_checkpoints(self._folder):
             return None
         if self._own is None:
             self._logger.message(f"the WSD trunk is not shared: {find_obstacle(self._config)}")

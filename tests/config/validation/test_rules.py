@@ -146,6 +146,8 @@ VIOLATIONS: list[tuple[list[str], str]] = [
         "training.checkpoint_epochs=null",
     ),
     (["training.extend=true"], "lr_schedule=wsd or constant"),
+    (["training.init_from=a", "training.branch_from=b"], "a run has only one source"),
+    ([f"training.source_digest={'a' * 64}"], "training.source_digest=null"),
     (
         ["training.extend=true", "lr_schedule=wsd", "lr_schedule.warmup_steps=null", "lr_schedule.warmup_fraction=0.1"],
         "lr_schedule.warmup_steps=NUMBER",
