@@ -40,7 +40,7 @@ class TaskOptions:
     num_fewshot: int | None = None
     batch_size: int | str | None = None
     output_path: str | None = None
-    subtasks: bool = False
+    expand_groups: bool = False
     json: bool = False
 
 
@@ -62,7 +62,7 @@ def add_task_arguments(parser: ArgumentParser) -> None:
     help_text = "run N sequences per forward pass; default: auto, which batches by the number of tokens"
     add("batch_size", help_text, type=_parse_batch_size, metavar="N")
     add("output_path", "store the results in this folder; default: RUN/tasks, if there is a run folder", metavar="DIR")
-    add("subtasks", "also print the tasks inside groups", action="store_true", default=None)
+    add("expand_groups", "also print the tasks inside groups", action="store_true", default=None)
     add("json", "print one line of JSON per checkpoint", action="store_true", default=None)
     add("log_samples", "accept the harness's flag; items are always stored", action="store_true", default=None)
 
@@ -230,7 +230,7 @@ def _evaluate(
         return json.dumps([asdict(result) for result in results], allow_nan=False)
     position = "weights only" if run.state is None else str(run.state.position)
     title = f"{run.path} ({position}{'' if worker is None else f', worker {worker}'})"
-    table = render_table(build_score_table(results, subtasks=options.subtasks), "text")
+    table = render_table(build_score_table(results, subtasks=options.expand_groups), "text")
     storage = "Add --output_path DIR to store the items for `llama-c4 compare`."
     return f"{title}\n{table}\n{storage if folder is None else f'Stored in {folder}'}"
 
