@@ -26,6 +26,7 @@ def study(log: Callable[[str], None]) -> CurvatureStudy:
     return CurvatureStudy(trained_llama(), ragged_set(), threshold, parse_analysis_config(overrides), progress)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("search", ["extremes_whole", "norm_even"])
 def test_interrupted_search_resumes(tmp_path: Path, search: str) -> None:
     messages: list[str] = []

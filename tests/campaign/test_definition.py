@@ -138,6 +138,7 @@ def test_an_error_starts_with_its_dotted_key(tree: dict[str, Any], key: str, val
     assert any(re.match(pattern, error) for error in errors), errors
 
 
+@pytest.mark.slow
 def test_branches_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"] += ["training.branch_from=trunk", f"training.source_digest={'a' * 64}"]
     with pytest.raises(ConfigError, match=r"training\.branch_from=trunk: a campaign needs independent seeds"):
@@ -176,6 +177,7 @@ def test_settings_tuned_for_one_stage_are_rejected_for_another(tree: dict[str, A
     assert error.startswith("stages.third: every run: runtime=tuned") and "2 cores" in error and "6 layers" in error
 
 
+@pytest.mark.slow
 def test_a_candidate_has_no_redundant_overrides(published: CampaignDefinition, tmp_path: Path) -> None:
     run = compose_candidates(published, tmp_path)["50m"][1]
     assert sorted(run.overrides) == sorted(

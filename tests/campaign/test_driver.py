@@ -230,6 +230,7 @@ def test_another_launcher_is_rejected(definition: CampaignDefinition, tmp_path: 
         set_up(definition, tmp_path / "c", on="slurm")
 
 
+@pytest.mark.slow
 def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(CheckpointError, match=r"not empty.*notes\.txt"):

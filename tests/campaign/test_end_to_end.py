@@ -124,6 +124,7 @@ def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     assert states(open_campaign(folder))["third"] == ["succeeded"] * 2
 
 
+@pytest.mark.slow
 def test_a_dry_run_prints_the_plan_and_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

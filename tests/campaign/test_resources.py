@@ -52,6 +52,7 @@ def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
     assert "_log.err --mpi=none bash" in (fake.folder / "2.sh").read_text()
 
 
+@pytest.mark.slow
 def test_a_custom_group_can_select_the_launcher():
     write_config("launcher/mila", OVERRIDES)
     campaign = configure("+launcher=mila")

@@ -173,6 +173,7 @@ def test_any_flipped_bit_is_detected(tmp_path_factory: pytest.TempPathFactory, d
         read_checkpoint(path)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(data=st.data())
 def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:

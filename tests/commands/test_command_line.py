@@ -175,6 +175,7 @@ def test_non_utf8_arguments_are_rejected() -> None:
     assert done.returncode == 2 and b"UTF-8" in done.stderr and b"Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_config_error_imports_no_numerical_library() -> None:
     code = "import sys; from llama_c4.commands.main import main; code = main(['train', 'optim.lrr=1']); "
     code += "print(code, {'numpy', 'tokenizers', 'torch'} & set(sys.modules))"

@@ -17,6 +17,7 @@ MODEL = ["model._target_=torch.nn.Embedding", "model.num_embeddings=${model.voca
 BETAS = "optim.init_args.betas=[0.9,0.95]"
 
 
+@pytest.mark.slow
 def test_arguments_are_saved_and_part_of_the_recipe(tmp_path: Path) -> None:
     config = compose_config([*LION, BETAS, "optim.init_args.inner.eps=1e-8"])
     (tmp_path / "config.yaml").write_text(to_yaml(config))
@@ -63,6 +64,7 @@ def test_a_custom_model_keeps_the_sizes_and_preset_of_an_experiment() -> None:
     assert (config.model.context_length, config.model.num_parameters) == (256, 4096 * 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", ["custom", "table"])
 def test_a_selected_model_file_keeps_them_too(tmp_path: Path, choice: str) -> None:
     (tmp_path / "model").mkdir()
@@ -88,6 +90,7 @@ def test_a_plain_hydra_file_selects_a_model(tmp_path: Path) -> None:
     assert (config.model.name, config.model.num_parameters, config.optim.lr) == ("custom", 15, 0.001)
 
 
+@pytest.mark.slow
 def test_a_saved_model_is_counted_again_only_if_it_is_overridden(tmp_path: Path) -> None:
     text = to_yaml(compose_config(MODEL))
     (tmp_path / "config.yaml").write_text(text)
@@ -98,6 +101,7 @@ def test_a_saved_model_is_counted_again_only_if_it_is_overridden(tmp_path: Path)
     assert "model._target_=not_installed.Model" in to_overrides(saved)
 
 
+@pytest.mark.slow
 def test_schedule_free_selects_a_constant_schedule_unless_another_is_chosen() -> None:
     assert compose_config(["experiment=demo", "optim=schedule_free"]).lr_schedule.name == "constant"
     assert compose_config(["optim=schedule_free", "lr_schedule=wsd"]).lr_schedule.name == "wsd"
@@ -122,6 +126,7 @@ def test_only_callbacks_that_affect_training_are_part_of_the_recipe() -> None:
     assert all(compose_config(to_overrides(config)) == config for config in configs)
 
 
+@pytest.mark.slow
 def test_callbacks_are_a_config_group(tmp_path: Path) -> None:
     (tmp_path / "callbacks").mkdir()
     (tmp_path / "callbacks/pair.yaml").write_text("a: {_target_: my.A}\nb: {_target_: my.B, every: 2}")

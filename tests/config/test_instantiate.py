@@ -63,6 +63,7 @@ def draw_value(rng, depth):
     return values | {"_target_": f"{__name__}.collect", "_args_": [draw_value(rng, depth - 1)] * (kind - 3)}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Hydra 1.4 asks for a list of allowed targets
 def test_nested_targets_match_hydra():
     rng = random.Random(0)

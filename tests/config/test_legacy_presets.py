@@ -84,6 +84,7 @@ SMALL_BATCH = ["sweep=small_batch_16_20m", "optim.lr=0.002", "optim.beta1=0.99",
 OLD_DECAY = "optim.decay_version=1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "default", "released_identity"),
     [
@@ -124,6 +125,7 @@ def test_runs_with_different_decay_rules_both_resume_and_are_never_pooled(tmp_pa
     assert [recipe.label for recipe in group_by_recipe(scan(tmp_path))] == ["decay_version=1", "decay_version=2"]
 
 
+@pytest.mark.slow
 def test_a_campaign_keeps_its_frozen_decay(tmp_path):
     tree = {
         "name": "c",

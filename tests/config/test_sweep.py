@@ -58,6 +58,7 @@ def test_sweep_writes_no_files_and_keeps_the_working_directory(tmp_path: Path) -
     assert list(tmp_path.iterdir()) == [] and Path.cwd() == tmp_path
 
 
+@pytest.mark.slow
 def test_number_like_names_stay_text_in_every_job() -> None:
     train = Recorder()
     run_sweep(["run.name=1E234,007", "logging.wandb.tags=[123e456,12e4567]"], train=train)
@@ -105,6 +106,7 @@ def test_sweep_skips_finished_runs_by_default() -> None:
     }
 
 
+@pytest.mark.slow
 def test_failed_jobs_are_named_and_the_others_run(capsys: pytest.CaptureFixture[str]) -> None:
     failures = {1.0: 1, 2.0: TrainingError("loss is nan"), 3.0: DataError("no cache"), 4.0: RuntimeError("a bug")}
     train = Recorder(failures)

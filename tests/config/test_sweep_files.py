@@ -87,6 +87,7 @@ def test_the_129_published_runs_are_distinct() -> None:
     assert len({recipe_identity(job.config) for name in names for job in plan_sweep([f"+sweep={name}"])}) == 129
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SWEEPS)
 def test_archived_sweep_uses_the_published_seeds(name: str) -> None:
     seeds = [arg.partition("runtime.seed=")[2] for job in list_jobs(name) for arg in job if "runtime.seed=" in arg]
@@ -96,6 +97,7 @@ def test_archived_sweep_uses_the_published_seeds(name: str) -> None:
         assert {seed: seeds.count(seed) for seed in seeds} == dict.fromkeys(("42", "43", "44"), len(seeds) // 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SWEEPS)
 def test_sweep_budgets_give_valid_training_plans(name: str) -> None:
     for config in compose_covering_jobs(name):

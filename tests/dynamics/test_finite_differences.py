@@ -21,6 +21,7 @@ def error(dtype: torch.dtype, **options) -> float:  # type: ignore[no-untyped-de
     return relative_error(operator(top.to(dtype)), dense_hessian() @ top)
 
 
+@pytest.mark.slow
 def test_error_converges_at_the_stated_order() -> None:
     for order in (2, 4):
         steps = (4e-3, 2e-3)

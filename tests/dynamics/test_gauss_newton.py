@@ -43,6 +43,7 @@ def test_products_match_dense_matrix(dtype: torch.dtype, tolerance: float) -> No
     assert float(torch.linalg.eigvalsh(expected)[0]) > -1e-12
 
 
+@pytest.mark.slow
 def test_equals_hessian_for_linear_logits() -> None:
     objective = Objective(Bigram(), ragged_set())
     matrices = [to_dense(form(objective), objective.size) for form in (GaussNewton, DoubleBackward)]

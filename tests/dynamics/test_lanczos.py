@@ -51,6 +51,7 @@ def test_float32_products_give_the_top_to_six_digits() -> None:
     assert extremes.top[0].value == pytest.approx(float(torch.linalg.eigvalsh(dense_hessian())[-1]), rel=2e-6)
 
 
+@pytest.mark.slow
 def test_block_extremes_match_dense_block() -> None:
     objective = Objective(trained_llama(), ragged_set())
     layout = objective.layout

@@ -41,6 +41,7 @@ def test_every_split_with_unequal_target_counts_gives_the_mean_gradient(loss: An
             torch.testing.assert_close(gradient, p.grad, rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES)
 def test_trained_weights_do_not_depend_on_the_split(loss: Any) -> None:
     plan = tiny_plan(total_tokens=400, epoch_tokens=40)  # 30 updates, a third of them shortened

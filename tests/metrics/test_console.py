@@ -333,6 +333,7 @@ print("survived", file=sys.stderr)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["bar", "plain"])
 @pytest.mark.parametrize("output", ["pipe that closes", "full device", "closed"])
 def test_broken_stdout_does_not_change_the_exit_code(mode: str, output: str) -> None:

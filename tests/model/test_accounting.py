@@ -100,6 +100,7 @@ def measure_training_peak(
     return measure_peak_bytes(train)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["plain", "chunked"])
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "emulated bfloat16", "float64"])
 @pytest.mark.parametrize("vocabulary, layers", [(2048, 1), (64, 4)], ids=["mostly head", "mostly layers"])
@@ -174,6 +175,7 @@ def test_packed_memory_estimate_covers_batched_and_sequential_workers(
     assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "float64"])
 def test_memory_estimate_includes_document_masks(precision: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", True)

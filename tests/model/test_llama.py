@@ -116,6 +116,7 @@ def test_a_fully_padded_batch_has_no_loss_and_zero_gradients(loss: str) -> None:
     assert all(torch.equal(p.grad, torch.zeros_like(p)) for p in model.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["plain", "chunked"])
 def test_model_overfits_a_tiny_batch(loss: str) -> None:
     model = tiny_llama(loss=loss, attention="auto", dtype=torch.float32)

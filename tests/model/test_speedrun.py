@@ -224,6 +224,7 @@ def test_initial_loss_is_close_to_uniform() -> None:
     assert loss == pytest.approx(math.log(1000), abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [None, "default"])
 @torch.no_grad()
 def test_long_rows_are_evaluated_in_pieces_with_the_same_result(

@@ -39,6 +39,7 @@ def test_generated_kernel_counts_only_the_bytes_that_it_accesses(device: Callabl
     ]
 
 
+@pytest.mark.slow
 def test_a_20m_update_stays_within_its_traffic_and_memory(device: Callable[..., str]) -> None:
     script = (
         "import torch; from llama_c4.benchmark.traffic import main; main(['model=20m', 'data=markov', 'runtime=gpu']);"

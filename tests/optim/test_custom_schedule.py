@@ -36,6 +36,7 @@ def compute_lrs(target, *arguments):
     return [get_lr(plan.update(index)) for index in range(10)]
 
 
+@pytest.mark.slow
 def test_a_function_or_class_gives_a_multiplier():
     assert compute_lrs(f"{__name__}.inverse_sqrt", "warmup_steps=2") == [0.5 * inverse_sqrt(i, 2) for i in range(10)]
     assert compute_lrs(f"{__name__}.Linear", "floor=0.25") == [0.5 * max(0.25, 1 - i / 10) for i in range(10)]

@@ -98,6 +98,7 @@ def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     assert whole < TOLERANCES["bfloat16"][1] and tensor == 1 > TOLERANCES["bfloat16"][2]
 
 
+@pytest.mark.slow
 def test_gpu_compares_compiled_with_eager_at_full_size(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
 

@@ -16,6 +16,7 @@ def test_doubling_batch_halves_updates_below_noise_scale() -> None:
     assert middle / large == pytest.approx(2, abs=0.4)
 
 
+@pytest.mark.slow
 def test_far_above_the_noise_scale_a_larger_batch_saves_little() -> None:
     b_noise = measure_noise_scale_at_target(examples=4096).b_simple
     few, many = (count_updates_with_tuned_lr(round(ratio * b_noise), b_noise=b_noise, replicas=4) for ratio in (8, 16))

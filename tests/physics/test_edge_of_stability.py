@@ -11,6 +11,7 @@ from llama_c4.physics.figures import ADAM_OVERRIDES, build_optim_config
 from llama_c4.physics.network import TanhNetwork
 
 
+@pytest.mark.slow
 def test_relative_sharpness_matches_dense_hessian() -> None:
     lr = 0.2
     rng = torch.Generator().manual_seed(3)

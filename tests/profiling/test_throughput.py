@@ -73,6 +73,7 @@ def test_batch_doubles_until_out_of_memory(
     assert (tmp_path / "benchmark-throughput.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_max_batch_is_a_lower_bound_after_other_failures(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -103,6 +103,7 @@ def test_fastest_candidate_within_memory_limit_wins(monkeypatch: pytest.MonkeyPa
     assert best.settings["training.micro_batch_size"] == 16 and len(results) == 8
 
 
+@pytest.mark.slow
 def test_overrides_and_recipe_micro_batches_are_not_varied(monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[list[str]] = []
 
@@ -151,6 +152,7 @@ def test_preset_falls_back_to_user_config_folder(monkeypatch: pytest.MonkeyPatch
     conf_files.group_choices.cache_clear()
 
 
+@pytest.mark.slow
 def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
@@ -266,6 +268,7 @@ def test_utilization_reference_times_only_matmuls(tmp_path: Path) -> None:
     assert set(timed) == {"mm"} and len(timed) > 1
 
 
+@pytest.mark.slow
 def test_figure_handles_rejected_candidates_and_unknown_memory() -> None:
     def tried(size: int, compiled: bool, **result: object) -> CandidateResult:
         settings = {"training.micro_batch_size": size, "runtime.compile": compiled}
@@ -294,6 +297,7 @@ def test_extra_setting_is_kept_only_above_min_speedup(monkeypatch: pytest.Monkey
         assert not any(key in tried.settings for tried in results), reason
 
 
+@pytest.mark.slow
 def test_gpu_tries_kernels_and_graphs_except_current_settings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -268,6 +268,7 @@ def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
     assert len(run.faults) == 1 and "line 1" in run.faults[0]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 def test_arbitrary_values_never_crash_a_reader(data: st.DataObject) -> None:

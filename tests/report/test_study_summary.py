@@ -121,6 +121,7 @@ def test_json_output_is_strict(study, capsys):
     assert list(card["studies"][0]["losses"].values())[4] == {"42": 4.9, "43": None, "44": 5.0}
 
 
+@pytest.mark.slow
 def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
     folder = tmp_path / "not there yet" / "later"
     assert main(["card", str(folder), "--ask", "Does `<b>0.004</b>` win | or not?"]) == 0

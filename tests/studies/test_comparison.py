@@ -189,6 +189,7 @@ def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
     assert re.search(r"same data.*different .*weights", run_compare(capsys, tmp_path))
 
 
+@pytest.mark.slow
 def test_different_validation_splits_are_rejected(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
     write_recipe(tmp_path, lr=0.004, seeds=(1, 2), overrides=("data.validation_tokens=99999",))

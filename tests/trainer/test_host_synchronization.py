@@ -37,6 +37,7 @@ def train(build: Callable[..., Any], shape: tuple[int, ...], *, is_asynchronous:
             engine.apply(0.01, update)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Accessing the data pointer")  # fake tensors have no data
 @pytest.mark.parametrize(("build", "shape"), [(one_model, (4, T)), (workers, (4, 1, T))])
 def test_update_reads_no_values_when_checks_are_deferred(build: Callable[..., Any], shape: tuple[int, ...]) -> None:

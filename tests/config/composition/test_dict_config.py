@@ -67,6 +67,7 @@ def test_a_replaced_default_is_reported(capsys):
     assert "warmup_steps=7 replaces lr_schedule.warmup_fraction=0.05" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     llama_c4.prepare(compose_plain(TOY))

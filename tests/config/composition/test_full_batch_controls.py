@@ -53,6 +53,7 @@ def test_control_is_the_same_with_a_budget_in_targets() -> None:
         assert sizes(compose_config([*RUN, *targets, f"control={name}"])) == EXPECTED[name]
 
 
+@pytest.mark.slow
 def test_control_scales_logging_and_drops_token_losses_on_fresh_data() -> None:
     overrides = ["experiment=full_batch", "dynamics=archive", "training.batch_tokens=4096"]
     matched, fresh = (compose_config([*overrides, f"control={name}"]) for name in ("compute_matched", "fresh"))

@@ -42,6 +42,7 @@ def test_compose_preserves_the_callers_hydra(tmp_path):
     assert not GlobalHydra.instance().is_initialized()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lr/high", "lr/0.1", "1e-3", "0.10", "007", "2024_01", "true"])
 def test_choices_may_be_in_subfolders_or_look_like_numbers(name, tmp_path):
     folder = write_config(tmp_path, f"experiment/{name}", "defaults: [override /model: 50m]\noptim: {lr: 0.25}")

@@ -31,6 +31,7 @@ COMMANDS = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: " ".join(command) or "defaults")
 def test_overrides_round_trip_to_the_same_config(command: list[str]) -> None:
     config = compose_config([*command, "run.name=here", "run.output_dir=there"])

@@ -22,11 +22,13 @@ BARE = st.text(st.characters(exclude_categories=("Cs", "Cc", "Z")), min_size=1).
 )
 
 
+@pytest.mark.slow
 @given(BARE)
 def test_hydra_parses_a_quoted_string_unchanged(word: str) -> None:
     assert PARSER.parse_override(f"a={quote_text(word)}").value() == word
 
 
+@pytest.mark.slow
 @given(st.lists(BARE, min_size=2, max_size=4))
 def test_hydra_parses_quoted_sweep_and_list_items_unchanged(words: list[str]) -> None:
     sweep = PARSER.parse_override(f"a={quote_text(','.join(words))}")

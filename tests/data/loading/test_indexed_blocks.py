@@ -57,6 +57,7 @@ def test_padded_last_block_has_input_0_and_target_minus_100(split: TokenSplit) -
     assert batch.num_targets == 1
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.data(), st.integers(2, 40), st.integers(1, 7))
 def test_any_block_selection_matches_the_reference(

@@ -54,6 +54,7 @@ def test_one_and_two_processes_give_identical_caches(tmp_path: Path) -> None:
     assert record["documents"] == 89 and record["skipped"] == {"train": {"lone_surrogate": 1}}
 
 
+@pytest.mark.slow
 def test_cache_check_compares_settings_without_importing_the_class(tmp_path: Path) -> None:
     data = corpus(tmp_path / "cache")
     cache = prepare_cache(data)

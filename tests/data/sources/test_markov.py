@@ -45,6 +45,7 @@ def test_entropy_rate_matches_the_sampled_entropy(vocab_size: int, successors: i
     assert std == pytest.approx(chain.entropy_std, abs=0.02)
 
 
+@pytest.mark.slow
 def test_the_stationary_distribution_is_uniform_from_the_first_token_on() -> None:
     chain = MarkovChain(vocab_size=32, successors=3, seed=1)
     matrix = np.zeros((32, 32))

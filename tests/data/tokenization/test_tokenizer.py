@@ -218,6 +218,7 @@ def test_real_tokenizer_gives_the_expected_ids(shared: Path) -> None:
     ]  # Llama 2: the same size, another vocabulary
 
 
+@pytest.mark.slow
 def test_loading_a_tokenizer_loads_no_heavy_library() -> None:
     code = "import sys, llama_c4.data.tokenization.tokenizer;"
     code += "print({'torch', 'transformers', 'huggingface_hub'} & set(sys.modules))"

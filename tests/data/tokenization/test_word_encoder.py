@@ -41,6 +41,7 @@ def build_encoders(content: bytes) -> tuple[WordEncoder, Callable[[list[str]], l
 FORMS = {"byte level": build_encoders(byte_level_json()), "sentencepiece": build_encoders(sentencepiece_json())}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @settings(max_examples=300, deadline=None)
 @given(pieces=st.lists(st.sampled_from(ODD) | st.text(max_size=3), max_size=12))

@@ -26,6 +26,7 @@ def test_curvature_matches_dense_hessian() -> None:
     assert result.cosine == pytest.approx(float(u @ matrix @ u / (u.norm() * (matrix @ u).norm())), rel=1e-10)
 
 
+@pytest.mark.slow
 def test_an_eigenvector_has_cosine_one() -> None:
     values, vectors = torch.linalg.eigh(dense_hessian())
     assert curvature_along(Dense(dense_hessian()), vectors[:, 0]).cosine == pytest.approx(-1, rel=1e-12)

@@ -155,6 +155,7 @@ def run_with_stops(statistic: Statistic, context: UpdateContext) -> StatisticRes
     return result
 
 
+@pytest.mark.slow
 def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
     """As in `analyse`, the gradient must belong to the same loss as the Hessian, not to the mini-batch."""
     context = build_context()

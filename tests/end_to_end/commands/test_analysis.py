@@ -261,6 +261,7 @@ def test_saved_probe_set_is_used_unless_it_does_not_fit_the_model(run_dir: Path,
     assert main(["analyse", str(run_dir), *ROUGH, f"analysis.probe_set={tmp_path / 'other'}"]) != 0
 
 
+@pytest.mark.slow
 def test_results_are_reused_and_new_settings_add_a_file(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     args = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=2", "analysis.updates=1"]
     assert main(["analyse", str(run_dir), "--at", "all", *args]) == 0

@@ -133,6 +133,7 @@ def test_verify_detects_an_altered_shard(
     assert_rejected(main(["prepare", "--verify", *overrides]), capsys, shard.name)
 
 
+@pytest.mark.slow
 def test_mismatched_or_small_cache_is_rejected_with_the_key(
     micro: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:

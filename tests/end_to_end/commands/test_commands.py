@@ -200,6 +200,7 @@ def test_every_field_of_results_and_evaluations_is_documented(finished: Path) ->
     assert written - documented == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("steps", "percentage"), [(35, "50% of the peak"), (17, "97% of the run"), (8, None)])
 def test_long_warmup_causes_a_warning(steps: int, percentage: str | None, micro: list[str], tmp_path: Path) -> None:
     assert train_main([*micro, f"lr_schedule.warmup_steps={steps}"]) == 0

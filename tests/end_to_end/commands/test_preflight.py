@@ -59,6 +59,7 @@ def test_finished_run_is_rejected_but_skipped_in_a_sweep(micro: list[str], capsy
     assert capsys.readouterr().out.splitlines()[1].split()[:2] == ["sweep", "2"]
 
 
+@pytest.mark.slow
 def test_benchmark_throughput_is_used_only_for_matching_machine_and_settings(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -94,6 +95,7 @@ def test_measure_runs_and_records_a_benchmark(
     assert re.search(r"benchmark .*this machine", capsys.readouterr().out) and BENCHMARKS_FILE.is_file()
 
 
+@pytest.mark.slow
 def test_run_too_large_to_measure_reports_hints_and_other_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -89,6 +89,7 @@ def test_failed_part_is_reported_and_other_checkpoints_finish(
     assert results(outputs / "a") == results(outputs / "b")
 
 
+@pytest.mark.slow
 def test_evaluation_jobs_match_the_direct_command(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     checkpoints = ["outputs/a", "outputs/a/checkpoints/epoch-0002", "outputs/b"]
     assert main(["evaluate", *checkpoints]) == 0

@@ -283,6 +283,7 @@ OTHER_FILES = CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES + APPLICATIONS 
 PRESETS = [block for block in blocks("yaml") if block not in OTHER_FILES]
 
 
+@pytest.mark.slow
 def test_wandb_sweeps_have_valid_parameters() -> None:
     for text in [(ROOT / "sweeps/wandb/lr.yaml").read_text(), *(text for _, text in WANDB_SWEEPS)]:
         for key, axis in yaml.safe_load(text)["parameters"].items():

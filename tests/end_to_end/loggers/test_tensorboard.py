@@ -104,6 +104,7 @@ def test_campaign_preset_keeps_both_loggers(tmp_path):
     assert compose_config([f"--config-dir={group.parent}", "experiment=best"]) == load_config(saved)
 
 
+@pytest.mark.slow
 def test_files_without_the_key_load_and_identities_do_not_change(tmp_path):
     default, enabled = compose_config([]), compose_config(["logger=tensorboard"])
     assert recipe_identity(default) == recipe_identity(enabled)

@@ -258,6 +258,7 @@ def test_pack_skips_a_corrupt_checkpoint_of_one_lane(micro_cache: Path, tmp_path
     assert records(runs / "b")[-1]["loss"] == pytest.approx(records(tmp_path / "solo" / "b")[-1]["loss"], rel=1e-9)
 
 
+@pytest.mark.slow
 def test_incompatible_runs_cannot_be_packed(micro_cache: Path, tmp_path: Path) -> None:
     base = job("a", micro_cache, tmp_path, LANES["a"]).config
     for overrides in (

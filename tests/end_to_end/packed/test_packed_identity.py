@@ -86,6 +86,7 @@ def diverged_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) ->
     return runs / "micro"
 
 
+@pytest.mark.slow
 def test_diverged_worker_is_frozen_and_reported_while_others_continue(
     diverged_run: Path, micro_cache: Path, tmp_path: Path
 ) -> None:
@@ -131,6 +132,7 @@ def test_commands_exclude_a_diverged_worker(
     assert all(tensor.abs().max() < 10 for tensor in weights.values())
 
 
+@pytest.mark.slow
 def test_divergence_first_seen_in_validation_does_not_stop_other_workers(diverging: list[str], tmp_path: Path) -> None:
     overrides = [*diverging, "training.epoch_tokens=32", "training.total_tokens=320"]  # every update ends an epoch
     assert train_main(overrides) == 0
@@ -165,6 +167,7 @@ def test_run_with_diverged_worker_resumes_bitwise(diverging: list[str], diverged
     assert_same(final_parts(tmp_path / "runs" / "stopped"), final_parts(diverged_run))
 
 
+@pytest.mark.slow
 def test_epoch_checkpoint_averages_only_active_workers(diverging: list[str], tmp_path: Path) -> None:
     overrides = [*diverging, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=2"]
     assert train_main(overrides) == 0

@@ -88,6 +88,7 @@ def test_runtime_settings_change_only_rounding(machine: str, baseline: Path, mic
     assert {tensor.dtype for tensor in stored.weights.values()} == {torch.float32}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [[*IDENTITY, "topology.num_workers=3"], SEPARATE])
 def test_independent_workers_resume_with_another_micro_batch_size(
     topology: list[str], micro_cache: Path, tmp_path: Path
@@ -138,6 +139,7 @@ def test_wandb_accepts_a_diverged_worker(micro_cache: Path, tmp_path: Path) -> N
     assert math.isfinite(merge_update_rows(piece, 20)["train/loss"])
 
 
+@pytest.mark.slow
 def test_progress_bar_and_log_show_the_loss_of_active_workers(micro_cache: Path, tmp_path: Path) -> None:
     diverging = ["optim.lr=[0.004,3e18,0.004]", "optim.grad_clip=null", "lr_schedule.warmup_steps=0"]
     overrides = packed_overrides(micro_cache, tmp_path / "runs", [*IDENTITY, "topology.num_workers=3"])

@@ -87,6 +87,7 @@ def test_run_stopped_at_every_poll_resumes_bitwise(variant: str, micro_cache: Pa
     assert_equal_runs(folder, tmp_path / "runs" / "whole")
 
 
+@pytest.mark.slow
 def test_stop_inside_an_update_keeps_accumulated_gradients(micro_cache: Path, tmp_path: Path) -> None:
     overrides = variant_overrides([*SEPARATE, *ACCUMULATED], micro_cache, tmp_path / "runs")
     assert run([*overrides, "run.name=whole"])[0] == 0
@@ -189,6 +190,7 @@ def stopped_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> 
     return runs / "micro"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", RECIPE_CHANGES)
 def test_resuming_with_a_different_recipe_is_rejected(
     other: str, stopped_run: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

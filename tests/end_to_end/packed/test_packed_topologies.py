@@ -58,6 +58,7 @@ def test_every_topology_lowers_the_loss_and_resumes_bitwise(
     assert result(whole)["loss"] < rows(whole, "validation")[0]["loss"]
 
 
+@pytest.mark.slow
 def test_complete_graph_equalizes_workers_with_atc_but_not_awc(micro_cache: Path, tmp_path: Path) -> None:
     for scheme in ("awc", "atc"):
         overrides = topology_overrides("complete", 4, micro_cache, tmp_path, f"topology.scheme={scheme}")

@@ -15,6 +15,7 @@ from tests.fake_runs import UPDATES, healthy, write_run
 pandas = pytest.importorskip("pandas", reason="comes with datasets")
 
 
+@pytest.mark.slow
 def test_study_is_exported_as_run_recipe_and_record_tables(tmp_path: Path) -> None:
     write_run(tmp_path / "study", "a", lr=0.001)
     write_run(tmp_path / "study" / "later", "=b", lr=0.004, updates=50, state="interrupted")

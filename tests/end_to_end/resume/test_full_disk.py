@@ -175,6 +175,7 @@ def assert_consistent_after_failure(folder: Path, stderr: str, *, free_pages: in
     assert all(json.loads(file.read_text()) for file in folder.glob("*.json"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder_exists", [False, True])
 def test_read_only_run_folder_is_rejected(
     folder_exists: bool, micro: list[str], small_disk: Path, capsys: pytest.CaptureFixture[str]

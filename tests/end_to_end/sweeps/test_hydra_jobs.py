@@ -257,6 +257,7 @@ def test_the_python_api_writes_overrides_that_reproduce_the_run(lab):
     assert llama_c4.compose(*overrides, "run.output_dir=runs", "run.name=micro") == config
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subdir", [".hydra", "hydra"])
 def test_the_output_directory_of_a_calling_application_can_be_the_run_folder(lab, subdir):
     (RUN / subdir).mkdir(parents=True)

@@ -61,6 +61,7 @@ def test_counts_of_one_are_singular(micro: list[str], capsys: pytest.CaptureFixt
         assert set(re.findall(rf" 1 ({noun}s?)\b", stdout)) == {noun}
 
 
+@pytest.mark.slow
 def test_diverged_job_is_ranked_last_and_the_other_jobs_finish(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -145,6 +145,7 @@ def test_updates_after_the_checkpoint_are_compared_and_repeated(micro: list[str]
     assert before.items() <= micro_batch_files(folder).items()
 
 
+@pytest.mark.slow
 def test_loss_mismatch_with_the_record_is_rejected_before_training(micro: list[str], tmp_path: Path) -> None:
     overrides = [*micro, *WHOLE, *QUIET]
     assert run_training(compose_config(overrides), stop=StopAt(18)) == 75  # inside the second update
@@ -155,6 +156,7 @@ def test_loss_mismatch_with_the_record_is_rejected_before_training(micro: list[s
     assert run_training(compose_config([*overrides, "trainer.rechecked_micro_batches=0"])) == 0
 
 
+@pytest.mark.slow
 def test_analysis_recomputes_the_recorded_loss(micro: list[str], tmp_path: Path) -> None:
     exports = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[2]"]
     config = compose_config([*micro, *WHOLE, *QUIET, *exports, "trainer.rechecked_micro_batches=null"])

@@ -132,6 +132,7 @@ def test_a_stored_study_rejects_other_fixed_settings_but_not_another_space(capsy
     assert len(train.configs) == 2
 
 
+@pytest.mark.slow
 def test_results_are_stored_above_directories_that_depend_on_the_trial():
     train = Objective()
     assert search(train, 1, LR, "hydra.sweep.dir=o/${hydra.job.override_dirname}") == 0
@@ -175,12 +176,14 @@ def test_a_search_runs_only_once_at_a_time():
     assert search(train, 1, LR) == 0 and codes == [2]
 
 
+@pytest.mark.slow
 def test_duplicate_points_train_once():
     train = Objective()
     assert search(train, 6, "optim.lr=1e-3,2e-3", "hydra.sweeper.n_jobs=3") == 0
     assert sorted(train.lrs) == [1e-3, 2e-3]
 
 
+@pytest.mark.slow
 def test_invalid_points_are_skipped(capsys):
     train = Objective()
     assert search(train, 6, "optim.beta2=interval(0.5,1.4)") == 0
@@ -304,6 +307,7 @@ def test_an_unusable_space_or_storage_is_a_config_error(overrides):
     assert search(train, 2, *overrides) == 2 and not train.configs
 
 
+@pytest.mark.slow
 def test_a_swept_file_cannot_configure_the_sweeper():
     write_config("experiment/a", "hydra: {sweeper: {max_batch_size: 1}}")
     with pytest.raises(ConfigError, match="max_batch_size"):

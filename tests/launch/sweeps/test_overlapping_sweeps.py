@@ -105,6 +105,7 @@ def test_a_corrupt_plan_of_another_sweep_causes_a_warning(submit, text, capsys):
     assert submit("2") == [2] and str(plan) in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_sweep_waits_for_and_reports_only_its_runs_in_another_sweep(submit, monkeypatch, capsys):
     submit("1,2")
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: end("1_1", "diverged"))

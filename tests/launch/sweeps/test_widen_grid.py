@@ -62,6 +62,7 @@ def test_only_combinations_with_an_edge_optimum_grow_with_all_seeds() -> None:
     assert train.seen[12:] == [(lr, 0.999, seed) for lr in (0.016, 0.032) for seed in (1, 2)]
 
 
+@pytest.mark.slow
 def test_the_number_of_extensions_is_limited(capsys: pytest.CaptureFixture[str]) -> None:
     train = Valley(1e-6)
     assert run_sweep(["optim.lr=2e-3,4e-3", "widen=1"], train=train) == 0
@@ -83,6 +84,7 @@ def test_a_grid_stops_growing_at_invalid_runs(capsys: pytest.CaptureFixture[str]
     assert "cannot extend" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_detached_sweep_grows_when_the_command_is_repeated(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

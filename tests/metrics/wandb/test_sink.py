@@ -309,6 +309,7 @@ def test_failed_rebuild_raises(finished: Path, monkeypatch: pytest.MonkeyPatch) 
 # --- the workspace ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Pydantic V1 style")
 def test_workspace_charts_use_documented_fields(wandb_server: WandbServer, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("wandb_workspaces")

@@ -34,6 +34,7 @@ def test_run_without_measurements_has_no_dynamics_figures(tmp_path: Path, run: R
     assert set(DYNAMICS_PLOTS) <= set(select_plots([plain, run]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plot", DYNAMICS_PLOTS, ids=lambda plot: plot.name)
 def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path, run: RunSummary, plot: Plot) -> None:
     styles = [series.style_index for series in plot.build_series(build_lines([run]))]

@@ -90,6 +90,7 @@ def test_label_has_the_differing_settings(settings: list[dict[str, object]], exp
     assert build_run_labels(settings) == expected
 
 
+@pytest.mark.slow
 def test_preset_model_is_labelled_by_name(tmp_path: Path) -> None:
     sizes = [write_run(tmp_path, size, overrides=(f"model={size}",)) for size in ("20m", "50m")]
     assert [label.split()[0] for label in build_run_labels([read_run(folder).settings for folder in sizes])] == [

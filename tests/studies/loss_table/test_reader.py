@@ -202,6 +202,7 @@ def test_invalid_tables_are_rejected(read, content, options, parts):
     assert all(part in str(error.value) for part in parts), error.value
 
 
+@pytest.mark.slow
 def test_reading_stops_at_the_size_limit_which_can_be_raised(read):
     with pytest.raises(DataError, match="--max-table-runs"):
         read(PLAIN + "a,1,3\n" * MAX_RUNS + "\0")  # the invalid last line is never reached
@@ -238,6 +239,7 @@ def test_random_tables_round_trip(tmp_path):
         assert {(float(name[3:]), float(s)): x for name in table for s, x in table[name].items()} == runs
 
 
+@pytest.mark.slow
 def test_corrupt_tables_raise_only_data_errors(read):
     rng = random.Random(0)
     samples = [WITH_STATUS, FORMS["Markdown"], "lr,seeds,loss,sd\n1,2,3,4", '{"loss":3}', "run\n  state  final loss\n"]
