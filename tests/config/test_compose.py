@@ -397,7 +397,9 @@ def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str,
     assert "trainer" not in tree
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(tree))
     assert load_config(tmp_path) == dataclasses.replace(
-        config, runtime=dataclasses.replace(config.runtime, mkl="default", batch_workers=True)
+        config,
+        runtime=dataclasses.replace(config.runtime, mkl="default", batch_workers=True),
+        training=dataclasses.replace(config.training, share_trunk=False),
     )
 
 

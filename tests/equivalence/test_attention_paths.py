@@ -179,10 +179,10 @@ def test_curvature_leaves_gradients_and_generators_untouched() -> None:
 def test_kernel_without_mask_support_is_rejected_for_document_masking(monkeypatch: pytest.MonkeyPatch) -> None:
     fused = torch.nn.functional.scaled_dot_product_attention
 
-    def flash_of_cuda(*operands: Tensor, attn_mask: Tensor | None, is_causal: bool) -> Tensor:
+    def flash_of_cuda(*operands: Tensor, attn_mask: Tensor | None, **options: bool) -> Tensor:
         if attn_mask is not None:
             raise RuntimeError("No available kernel. Aborting execution.")
-        return fused(*operands, is_causal=is_causal)
+        return fused(*operands, **options)
 
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", flash_of_cuda)
     build_model(llama_config(), seed=0, device="cpu", dtype=torch.float32, attention="flash", loss="plain")
