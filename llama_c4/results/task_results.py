@@ -68,6 +68,7 @@ class TaskResult:
     Attributes:
         model: The path or Hub name of the weights.
         checkpoint: The checkpoint's name in its run folder; None for other weights, like `update`.
+        weights_digest: Identifies the weights, the model's settings and its tokenizer.
         num_fewshot: Examples in each prompt; the maximum over a group's tasks.
         config_digest: Identifies the tasks' metrics and versions.
         items_digest: Identifies the documents and prompts, in order.

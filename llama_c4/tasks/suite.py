@@ -72,7 +72,8 @@ class TaskSuite:
             DivergedError: The model's output is not finite.
         """
         run = model.run
-        weights_digest = compute_weights_digest(run.language_model.state_dict())[:16]
+        weights = compute_weights_digest(run.language_model.state_dict())
+        weights_digest = compute_digest([weights, run.config.model, run.tokenizer.fingerprint, model.tok_encode("")])
         for name, loaded in self._entries.items():
             tasks = loaded["tasks"]
             items, harness_scores = self._run_harness(name, loaded, model)

@@ -68,6 +68,17 @@ def test_nan_model_is_an_error_and_stores_nothing(harness, trained, workspace, t
 
 
 @slow
+def test_equal_weights_with_other_settings_keep_separate_results(evaluate, trained, tmp_path):
+    model = tmp_path / "model"
+    assert main(["export", str(trained), "--to", str(model)]) == 0
+    for eps in (1e-5, 1e-2):
+        config = json.loads((model / "config.json").read_text())
+        (model / "config.json").write_text(json.dumps(config | {"rms_norm_eps": eps}))
+        evaluate(model, "quiz", "--output_path", str(tmp_path / "out"))
+    assert len(list((tmp_path / "out").glob("*.json"))) == 2
+
+
+@slow
 def test_tags_groups_patterns_and_fractions_select_items(evaluate, run, workspace):
     by_tag = evaluate(run, "choices", "--limit", "0.5")
     assert {key: score["items"] for key, score in by_tag.items() if key[1] == "acc"} == {
