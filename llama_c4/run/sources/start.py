@@ -147,7 +147,7 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
     check_source_fits(replace(cast("Any", config), run=location), source.origin, source.config)
     start = Start(config, inputs, source)
     if not start._has_same_cache():
-        _check_tokenizer(source, inputs.cache, subject)
+        _check_tokenizer(config, source, inputs.cache, subject)
     if earlier := [run for run, other in find_runs_from(run_dir.parent, kind, name) if other.digest != digest]:
         logger.warning(
             f"{subject}: its content has changed since {earlier[0]} started from it, so this is a new run. To "
@@ -156,7 +156,7 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
     return start
 
 
-def _check_tokenizer(source: Source, cache: TokenCache, subject: str) -> None:
+def _check_tokenizer(config: RunConfig, source: Source, cache: TokenCache, subject: str) -> None:
     """Raise DataError if the cache's token ids mean something else than the source's, and warn if that is unknown."""
     record, expected = cache.manifest["tokenizer"], source.origin.tokenizer
     if record is None and not expected:
@@ -171,6 +171,11 @@ def _check_tokenizer(source: Source, cache: TokenCache, subject: str) -> None:
             raise DataError(f"data.cache_dir={cache.path} has no tokenizer")
         tokenizer = find_tokenizer(source.config, source.weights)
     except UserError as error:
+        if record and getattr(config.data, "tokenizer", None) == "train" and isinstance(source.weights, StoredWeights):
+            raise DataError(
+                f"{subject}: data.cache_dir={cache.path} is not the source's cache and has trained its own tokenizer, "
+                f"which cannot be compared with the source's. Restore its cache in {source.config.data.cache_dir}."
+            ) from error
         reason = str(error).splitlines()[0]
         logger.warning(f"{subject}: cannot check that the data has the source's tokenizer: {reason}")
         return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -102,6 +103,12 @@ def test_run_with_a_trained_tokenizer_gives_it_to_another_corpus() -> None:
     with pytest.raises(DataError, match=r"data\.cache_dir=foreign has another tokenizer than the source"):
         fit(INIT, "data.cache_dir=foreign", *TINY_RUN, "run.name=rejected")
     assert not Path("outputs/rejected").exists()
+
+    shutil.rmtree("cache")
+    next(Path("corpus").rglob("c4-train.00001*")).unlink()
+    llama_c4.prepare(compose_config(overrides))
+    with pytest.raises(DataError, match="has trained its own tokenizer"):
+        fit(*overrides, INIT, "run.name=rejected")
 
 
 def test_checkpoint_and_its_export_have_the_same_digest(base: list[str], llama_c4: Command) -> None:
