@@ -83,6 +83,10 @@ def inherit_settings(
         values["model.context_length"] = min(values["model.context_length"], config.model.get("context_length", 1024))
     if values["topology.name"] != "sync" and values["topology.streams"] == "split":
         skipped.add("training.micro_batch_size")  # derived from the batch size
+    # The options of a parameter group that has its own optimizer class are that class's arguments.
+    classes = [key for key in values if key.endswith(".class_path") and values[key]]
+    arguments = tuple(key.removesuffix("class_path") + "init_args" for key in classes)
+    skipped.update(key for key in values if key.startswith(arguments))
     is_same_data = kind == "branch" and _has_same_data(config, values, chosen)
     if not is_same_data:
         skipped.update(_TOKENIZER_KEYS, ("data.files", "data.validation_files"))
@@ -174,7 +178,7 @@ def _require_own_code(config: DictConfig, origin: Origin, chosen: Collection[str
             section = section.partition(".init_args")[0]
             is_named = any(name in (group, section) or name == f"{section}._target_" for name in chosen)
             if not is_named and f"{section}.class_path" not in chosen:
-                missing.append(f"{section}._target_={value}")
+                missing.append(f"{key.rpartition('.')[0].replace('.init_args', '', 1)}._target_={value}")
     if missing:
         raise ConfigError(
             f"training.{origin.kind}_from={origin.source}: the source was trained with {', '.join(missing)}. A stored "
