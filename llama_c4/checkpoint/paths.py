@@ -45,8 +45,14 @@ _RECOVERY_NAME = re.compile(r"update-\d+-sequence-\d+\.pt")
 
 def check_path_exists(path: Path) -> None:
     """Raise CheckpointError if the path of a run or checkpoint does not exist."""
-    if not path.exists():
-        raise CheckpointError(f"{path} does not exist. List the runs with `llama-c4 runs`.")
+    if path.exists():
+        return
+    if path.parent.name == CHECKPOINTS_FOLDER and (path.parent.parent / CONFIG_FILE).is_file():
+        epochs = sorted(folder.name for folder in path.parent.glob("epoch-*") if _EPOCH_NAME.fullmatch(folder.name))
+        listed = ", ".join(epochs if len(epochs) <= 6 else [*epochs[:3], "…", *epochs[-2:]])
+        hint = f"Choose from {listed}" if epochs else "training.checkpoint_policy=interval saves epoch checkpoints"
+        raise CheckpointError(f"{path} does not exist. {hint}.")
+    raise CheckpointError(f"{path} does not exist. List the runs with `llama-c4 runs`.")
 
 
 def find_run_folder(path: Path) -> Path | None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, resolve_run_path
-from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
@@ -154,10 +154,10 @@ def run_tasks(
         with _keep_stdout_clean(options):
             run = open_run(path, overrides, local_overrides=local_overrides, trust_code=args.trust_code)
             run.take(args.worker)
+            _check_tokenizer(run, overrides)
         if launch is None:
             print(_evaluate(run, suite, overrides, options, args.worker), flush=True)
             continue
-        _ = run.tokenizer  # fail before submitting
         arguments = {"path": str(run.path), "overrides": overrides, "options": asdict(options), "worker": args.worker}
         arguments |= {"trust_code": args.trust_code, "tasks_digest": suite.digest}
         units.append(
@@ -168,6 +168,23 @@ def run_tasks(
     return run_work(
         {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
     )
+
+
+def _check_tokenizer(run: LoadedRun, overrides: Sequence[str]) -> None:
+    """Load the tokenizer before any work, and reject a `data.cache_dir` that does not provide it."""
+    has_cache = any(override.lstrip("+").startswith("data.cache_dir=") for override in overrides)
+    message = (
+        f"data.cache_dir={run.config.data.cache_dir}: with --tasks, this setting only locates a run's training cache, "
+        "for its tokenizer. To also measure the loss on this cache, run evaluate again without --tasks."
+    )
+    if has_cache and run.is_foreign:
+        raise ConfigError(message)
+    try:
+        _ = run.tokenizer
+    except CheckpointError as error:
+        if has_cache:
+            raise ConfigError(message) from error
+        raise
 
 
 def evaluate_tasks(

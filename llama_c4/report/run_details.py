@@ -98,7 +98,14 @@ def render_metric_card(name: str, value: str, remark: str) -> Markup:
 
 def find_table_keys(runs: Sequence[RunSummary]) -> list[str]:
     """List the dotted keys, except `run.*`, whose values differ between runs, with `*.name` keys first."""
-    return sorted(find_differing_keys([run.settings for run in runs]), key=lambda key: not key.endswith(".name"))
+    keys = find_differing_keys([_get_table_settings(run) for run in runs])
+    return sorted(keys, key=lambda key: not key.endswith(".name"))
+
+
+def _get_table_settings(run: RunSummary) -> dict[str, Any]:
+    """Return a run's settings with its source as it was typed, which distinguishes the trunks of one recipe."""
+    sources = {key: run.other_settings.get(key) for key in ("training.init_from", "training.branch_from")}
+    return {key: value for key, value in run.settings.items() if key != SOURCE_KEY} | sources
 
 
 def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, int]) -> Markup:
@@ -113,7 +120,7 @@ def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, i
 
 
 def _render_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> Markup:
-    progress = formatting.format_percent(run.targets, run.total_targets)
+    progress, settings = formatting.format_percent(run.targets, run.total_targets), _get_table_settings(run)
     losses = (format_final_loss(run), formatting.format_loss(run.subset_loss), progress)
     speed = (formatting.format_compact(run.rate), format_duration(run.seconds("training_seconds")))
     return element(
@@ -125,7 +132,7 @@ def _render_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -
         ),
         element("td", render_state_badge(run)),
         [element("td.number", text) for text in losses],
-        [element("td.setting", format_setting_value(run.settings, key)) for key in keys],
+        [element("td.setting", format_setting_value(settings, key)) for key in keys],
         [element("td.number", text) for text in speed],
     )
 

@@ -123,6 +123,11 @@ def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False, cache_d
     Raises:
         CheckpointError: There is nothing to compare, or the losses are not comparable.
     """
+    if models := [path for path in paths if (path / "config.json").is_file() and any(path.glob("*.safetensors"))]:
+        raise CheckpointError(
+            f"{models[0]} is a model, not a run, so it has no stored losses. To print its loss next to a run's, use "
+            "`llama-c4 evaluate MODEL RUN data.cache_dir=CACHE`."
+        )
     runs_by_path = [[read_run(path)] if (path / "config.yaml").is_file() else scan(path) for path in paths]
     if empty := [path for path, runs in zip(paths, runs_by_path, strict=True) if not runs]:
         raise CheckpointError(f"{empty[0]} contains no run folder. Pass a folder with a config.yaml, or its parent.")

@@ -6,6 +6,7 @@ over items treats those runs as fixed, so a second interval across seeds is adde
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -218,6 +219,8 @@ def _compare_score(
     seeds = len(values[0]), len(values[1])
     across_seeds = compare_means(values[0], values[1], are_pairs=paired) if min(seeds) > 1 else None
     seed_interval = None if across_seeds is None else across_seeds.interval()
+    if seed_interval and math.isclose(*seed_interval, abs_tol=1e-12):  # equal accuracies give no variance estimate
+        seed_interval = None
     intervals = [estimate.interval or (-1, 1), *filter(None, [seed_interval])]
     verdict = "inconclusive"
     if all(low > 0 for low, _ in intervals) or all(high < 0 for _, high in intervals):

@@ -9,8 +9,10 @@ import pytest
 from scipy import stats
 
 from llama_c4.checkpoint.origin import ORIGIN_FILE, Origin, read_origin, write_origin
+from llama_c4.checkpoint.paths import check_path_exists
+from llama_c4.config.errors import CheckpointError
 from llama_c4.report.plotting.curves import extract_curve
-from llama_c4.report.run_details import render_run_details
+from llama_c4.report.run_details import render_run_details, render_runs_table
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import read_run, scan
 from llama_c4.studies.comparison import compare
@@ -144,3 +146,27 @@ def test_error_rates_when_the_trunk_explains_most_of_the_variance():
         false_positives.append(not all(entry.may_be_best for entry in entries))
     assert fmean(false_positives) <= 0.05
     assert fmean(covered) == pytest.approx(0.86, abs=0.01)
+
+
+def test_the_table_of_runs_names_each_trunk(tmp_path):
+    trunks = [write_trunk(tmp_path, seed) for seed in (1, 2)]
+    for trunk in trunks:
+        write_child(tmp_path / "branches", trunk)
+    table = render_runs_table(scan(tmp_path / "branches"), {})
+    assert all(f">{trunk}<" in table for trunk in trunks)
+
+
+def test_a_missing_epoch_checkpoint_lists_the_others(tmp_path):
+    checkpoints = write_trunk(tmp_path, 1) / "checkpoints"
+    with pytest.raises(CheckpointError, match="checkpoint_policy=interval"):
+        check_path_exists(checkpoints / "epoch-10")
+    (checkpoints / "epoch-0010").mkdir(parents=True)
+    with pytest.raises(CheckpointError, match="epoch-0010"):
+        check_path_exists(checkpoints / "epoch-10")
+
+
+def test_comparing_the_loss_of_a_transformers_folder_suggests_evaluate(tmp_path):
+    for name in ("config.json", "model.safetensors"):
+        (tmp_path / name).touch()
+    with pytest.raises(CheckpointError, match="llama-c4 evaluate"):
+        read_final_losses([tmp_path, write_trunk(tmp_path / "runs", 1)])
