@@ -87,16 +87,18 @@ def _name_source(origins: Sequence[Origin]) -> str:
 
 
 def list_branch_warnings(runs: Sequence[RunSummary]) -> list[str]:
-    """Warn about runs of one recipe that are not independent because they are branches of one trunk."""
+    """Warn about branches of one trunk that could be taken for independent runs."""
     groups: dict[tuple[str, Hashable], list[RunSummary]] = {}
     for run in runs:
         if run.is_branch:
             groups.setdefault((run.recipe, run.draw), []).append(run)
     dependent = next((group for group in groups.values() if len({get_seeds(run.settings) for run in group}) > 1), None)
+    if groups and len(runs) > 1 and len({run.draw for run in runs}) == 1:
+        dependent = dependent or list(runs)
     if dependent is None:
         return []
     warning = (
-        f"branches of one trunk, such as {dependent[0].name} and {dependent[1].name}, are not independent and count as "
-        "one seed. For more seeds, branch from trunks with other seeds"
+        f"runs that share a trunk, such as {dependent[0].name} and {dependent[1].name}, are not independent and count "
+        "as one seed. For more seeds, branch from trunks with other seeds"
     )
     return [escape_control_characters(warning)]

@@ -12,6 +12,8 @@ from llama_c4.checkpoint.origin import ORIGIN_FILE, Origin, read_origin, write_o
 from llama_c4.checkpoint.paths import check_path_exists
 from llama_c4.config.errors import CheckpointError
 from llama_c4.report.plotting.curves import extract_curve
+from llama_c4.report.plotting.grouping import build_lines
+from llama_c4.report.plotting.spec import Layer, Plot
 from llama_c4.report.run_details import render_run_details, render_runs_table
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import read_run, scan
@@ -170,3 +172,19 @@ def test_comparing_the_loss_of_a_transformers_folder_suggests_evaluate(tmp_path)
         (tmp_path / name).touch()
     with pytest.raises(CheckpointError, match="llama-c4 evaluate"):
         read_final_losses([tmp_path, write_trunk(tmp_path / "runs", 1)])
+
+
+def test_a_figure_has_one_line_per_recipe_and_one_curve_per_trunk(tmp_path):
+    for index in (1, 2):
+        trunk = write_trunk(tmp_path, index)
+        for seed in (1, 2, 3):
+            write_child(tmp_path / "branches", trunk, seed=seed, offset=index + seed / 10)
+    plot = Plot("loss", "", "", "", (Layer("train", "loss"),))
+    (series,) = plot.build_series(build_lines(scan(tmp_path / "branches")))
+    base = healthy(BRANCH_UPDATE + 1)
+    assert (series.band.low[0], series.band.high[0]) == pytest.approx((base + 1.2, base + 2.2))
+
+
+def test_comparing_a_trunk_with_its_branch_warns(tmp_path):
+    write_child(tmp_path, write_trunk(tmp_path, 1))
+    assert any("share a trunk" in warning for warning in read_final_losses([tmp_path]).warnings)

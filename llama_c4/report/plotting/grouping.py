@@ -13,6 +13,7 @@ from llama_c4.report.plotting.palette import NUM_STYLES
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.results.run_summary import SEED_KEY, RunSummary
+from llama_c4.results.sources import get_seeds
 
 MAX_LINES = 12
 """Number of lines to plot if there are more configurations than line styles."""
@@ -53,10 +54,14 @@ def group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
     for run in runs:
         # `recipe` identifies the configuration, `targets` counts tokens trained on, and `draw` holds the seeds.
         key: tuple[object, ...] = (run.recipe, run.path if run.is_diverged else run.targets)
-        while any(other.draw == run.draw for other in groups.get(key, ())):
+        while any(_get_all_seeds(other) == _get_all_seeds(run) for other in groups.get(key, ())):
             key = (*key, "again")  # runs with the same seed are not independent replicates
         groups.setdefault(key, []).append(run)
     return [tuple(group) for group in groups.values()]
+
+
+def _get_all_seeds(run: RunSummary) -> tuple[object, object]:
+    return run.draw, get_seeds(run.settings)  # they differ only for a branch with other seeds than its trunk
 
 
 def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:

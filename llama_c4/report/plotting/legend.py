@@ -25,7 +25,9 @@ def list_legend_labels(plot: Plot, lines: Sequence[Line]) -> list[str]:
 def _label_single_line(lines: Sequence[Line]) -> str:
     """Label a figure's only line with its run name or its number of seeds."""
     runs = lines[0].runs
-    return runs[0].name if len(runs) == 1 else f"mean of {len(runs)} seeds"
+    if len(runs) == 1:
+        return runs[0].name
+    return f"mean of {len(runs)} {'branches' if runs[0].is_branch else 'seeds'}"
 
 
 def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout, texts: Sequence[str]) -> float:

@@ -155,12 +155,14 @@ class Plot:
         )
 
     def _group_curves_by_layer(self, line: Line) -> list[tuple[Layer, list[Curve]]]:
-        """Collect each layer's curves, one per run of the line."""
-        by_layer: dict[tuple[str, str], tuple[Layer, list[Curve]]] = {}
+        """Collect each layer's curves, one per independent seed. The branches of one trunk are averaged."""
+        by_layer: dict[tuple[str, str], tuple[Layer, dict[object, list[Curve]]]] = {}
         for run in line.runs:
             for layer, curve in self.extract_curves(run):
-                by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(curve)
-        return list(by_layer.values())
+                by_layer.setdefault((layer.kind, layer.field), (layer, {}))[1].setdefault(run.draw, []).append(curve)
+        return [
+            (layer, [average_curves(curves)[0] for curves in by_seed.values()]) for layer, by_seed in by_layer.values()
+        ]
 
     def list_legend_entries(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
         """List (style index, label) for the lines, or for the quantities of a single run; may be empty."""
