@@ -23,6 +23,7 @@ from llama_c4.commands.command import (
     split_paths_and_overrides,
 )
 from llama_c4.commands.evaluate_tasks import add_task_arguments, read_task_options, run_tasks
+from llama_c4.config.errors import DivergedError
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
@@ -162,7 +163,10 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     validate = validator.evaluate_subset if is_subset else validator.evaluate_full_split
 
     def compute_loss(worker_index: int | None) -> ValidationResult:
-        return validate(run.take(worker_index), update=None if checkpoint is None else checkpoint.position.update)
+        try:
+            return validate(run.take(worker_index), update=None if checkpoint is None else checkpoint.position.update)
+        except DivergedError as error:
+            raise DivergedError(f"{run.path}: {error}") from error
 
     with PreparationDisplay(enabled=True) as display:
         display.start("evaluation")
@@ -175,7 +179,8 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     scope = "subset" if is_subset else "full"
     line = _format_result(result, run.path, "weights only" if checkpoint is None else str(checkpoint.position), scope)
     if cache_overrides:
-        line += f" of {cache.path}" + (", the training cache" if is_own_cache else "")
+        line += f" of {cache.path}{', the training cache' if is_own_cache else ''}"
+        line += f", context length {validator.context_length}"
     print(line, flush=True)
     if evaluations_file is not None and checkpoint is not None:
         record = _build_record(result, checkpoint, config, scope, cache.identity)

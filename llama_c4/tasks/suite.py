@@ -11,7 +11,7 @@ import lm_eval
 import numpy as np
 from lm_eval.defaults import DEFAULT_OTHER_SEED, DEFAULT_RANDOM_SEED
 
-from llama_c4.config.errors import ConfigError, DataError, TrainingError, UserError
+from llama_c4.config.errors import ConfigError, DataError, DivergedError, TrainingError, UserError
 from llama_c4.log import get_logger
 from llama_c4.results.task_results import Item, TaskResult, compute_digest, compute_items_digest
 from llama_c4.runtime.seeding import fork_global_generators
@@ -109,6 +109,8 @@ class TaskSuite:
                 for task_name in sorted(tasks):
                     items += build_items(task_name, tasks[task_name], output["samples"][task_name], model.truncated)
             return items, output["results"]
+        except DivergedError as error:
+            raise DivergedError(f"{model.run.path}: {error}") from error
         except (UserError, TrainingError):
             raise
         except Exception as error:  # a task's templates and code run on every document, and raise unrelated types

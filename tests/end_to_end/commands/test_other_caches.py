@@ -79,7 +79,8 @@ def test_a_test_set_gives_the_right_loss_and_leaves_the_validation_alone(command
     with torch.no_grad():
         logits = torch.cat([run.model(block[None])[0] for block in ids[:-1].split(16)])
     expected = float(torch.nn.functional.cross_entropy(logits.double(), ids[1:]))
-    assert parse_loss(line) == pytest.approx(expected, abs=1e-5) and line.endswith(f"{len(ids) - 1} targets of test\n")
+    assert parse_loss(line) == pytest.approx(expected, abs=1e-5)
+    assert f"{len(ids) - 1} targets of test, context length " in line
 
     after = read_files("outputs/a")
     assert before.items() <= after.items() and {path.parts[2] for path in after.keys() - before} == {"other_caches"}
@@ -93,7 +94,7 @@ def test_a_test_set_gives_the_right_loss_and_leaves_the_validation_alone(command
 
 def test_a_moved_cache_is_still_the_own_validation(command: Any) -> None:
     Path("cache-a").rename("moved")
-    assert command("evaluate", "outputs/a", "data.cache_dir=moved").endswith("of moved, the training cache\n")
+    assert "of moved, the training cache" in command("evaluate", "outputs/a", "data.cache_dir=moved")
     run = read_run(Path("outputs/a"))
     assert run.evaluations[0]["loss"] == run.final_loss and not Path("outputs/a/other_caches").exists()
     assert "cache-a no longer holds" in command("evaluate", "outputs/a", "data.cache_dir=test", code=2)
