@@ -56,6 +56,7 @@ def export_hugging_face(
     eos_id: int | None = None,
     run_config: str | None = None,
     files: Mapping[str, bytes] | None = None,
+    config_fields: Mapping[str, Any] | None = None,
 ) -> None:
     """Atomically write a folder that `AutoModelForCausalLM` and `AutoTokenizer` can load.
 
@@ -69,6 +70,7 @@ def export_hugging_face(
         eos_id: The id of the EOS token. Required with `tokenizer_json`.
         run_config: The run's config as YAML, which lets llama_c4 load the export too.
         files: Name → content of additional files, which replace generated files of the same name.
+        config_fields: Fields that replace the generated ones in config.json.
     Raises:
         CheckpointError: The folder exists, the weights do not match the config, or transformers' Llama cannot represent
             the model.
@@ -85,7 +87,8 @@ def export_hugging_face(
     dtype = str(tensors[names["embedding.weight"]].dtype).removeprefix("torch.")
     with _create_export_folder(Path(folder)) as temp_folder:
         _save_tensors(tensors, temp_folder / WEIGHTS_FILE)
-        _write_json(temp_folder / "config.json", build_hf_config(config, dtype=dtype, eos_id=eos_id))
+        fields = build_hf_config(config, dtype=dtype, eos_id=eos_id) | dict(config_fields or {})
+        _write_json(temp_folder / "config.json", fields)
         # The padding id is not in config.json, where it would stop the gradient of the EOS token's embedding.
         generation = {"bos_token_id": eos_id, "eos_token_id": eos_id, "pad_token_id": eos_id}
         _write_json(temp_folder / "generation_config.json", generation)

@@ -118,6 +118,12 @@ def _load_latest(run_dir: Path, files: Sequence[Path], training: bool) -> Stored
             errors.append(str(error))
     listed = "".join(f"\n  {message}" for message in errors)
     no_checkpoint = "no checkpoint found; pass a run folder that contains a checkpoint, or the path of a checkpoint"
+    trainer_folders = [file.parent for file in run_dir.glob("checkpoint-*/*config.json")]  # of transformers' Trainer
+    if names := sorted({folder.name for folder in trainer_folders}, key=lambda name: (len(name), name)):
+        no_checkpoint = (
+            f"no checkpoint found, but it contains {', '.join(names if len(names) <= 5 else ['…', *names[-5:]])}; "
+            f"pass one of them, such as {run_dir / names[-1]}"
+        )
     if (run_dir / RESULT_FILE).is_file():
         overrides = "run.on_finished=restart training.checkpoint_policy=final"
         no_checkpoint = f"the run finished without keeping a checkpoint; to get one, train it again with {overrides}"

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-FOREIGN_TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
-
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_checkpoint_argument(parser)
@@ -110,8 +108,9 @@ def _export_weights(
 
     path = resolve_checkpoint(resolve_weights_path(path, rebuild=update), worker)
     with fast_torch_import():
+        from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
         from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors
-        from llama_c4.checkpoint.paths import CONFIG_FILE, find_run_folder
+        from llama_c4.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, find_run_folder
         from llama_c4.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config, to_yaml
@@ -119,7 +118,7 @@ def _export_weights(
         from llama_c4.config.workers import check_model_selection
         from llama_c4.run.inference import read_model
         from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
-        from llama_c4.run.pretrained import PretrainedWeights, has_only_weights
+        from llama_c4.run.pretrained import PretrainedWeights, find_conventions, has_only_weights
         from llama_c4.runtime.user_code.record import read_code_files
 
     if has_only_weights(path):
@@ -151,7 +150,21 @@ def _export_weights(
         files = {CONFIG_FILE: run_config.encode()}
         files |= serialize_tokenizer(find_tokenizer(config, checkpoint)) if tokenizer else {}
         files |= read_code_files(find_run_folder(checkpoint.path) or checkpoint.path.parent)
+        if (conventions := find_conventions(checkpoint)) is not None:
+            files[CONVENTIONS_FILE] = conventions.serialize().encode()
         export_safetensors(weights, destination, files=files)
+    elif (conventions := find_conventions(checkpoint)) is not None:
+        model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
+        if tokenizer and TOKENIZER_FILE not in conventions.files:
+            raise DataError(f"--tokenizer: {path} was exported without its tokenizer. Export the run instead.")
+        export_hugging_face(
+            dict(weights),
+            model,
+            destination,
+            run_config=run_config,
+            files=conventions.build_export_files(tokenizer=tokenizer is not False),
+            config_fields=conventions.build_config_fields(model.context_length),
+        )
     else:
         model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
         saved_tokenizer = _find_exported_tokenizer(config, checkpoint, include=tokenizer)
@@ -206,9 +219,11 @@ def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bo
 
 def _read_foreign_files(pretrained: PretrainedModel, *, tokenizer: bool | None) -> dict[str, bytes]:
     """Read the configuration and tokenizer files of a model that llama_c4 did not train, for an unchanged copy."""
+    from llama_c4.checkpoint.conventions import TOKENIZER_FILES
+
     if tokenizer:
         pretrained.find_tokenizer_file()
-    names = ("generation_config.json", *(() if tokenizer is False else FOREIGN_TOKENIZER_FILES))
+    names = ("generation_config.json", *(() if tokenizer is False else TOKENIZER_FILES))
     files = {name: file.read_bytes() for name in names if (file := pretrained.find_file(name, optional=True))}
     fields = pretrained.read_json("config.json")
     fields |= {key: "float32" for key in ("dtype", "torch_dtype") if fields.get(key) in ("bfloat16", "float16")}

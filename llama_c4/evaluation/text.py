@@ -1,8 +1,8 @@
-"""Text generation and scoring. Every text follows a BOS token, which by default is the EOS token, as in training."""
+"""Text generation and scoring. By default, every text follows the EOS token, as in training."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 import torch
 
@@ -22,15 +22,16 @@ def generate_text(
     sampling: Sampling,
     *,
     runtime: Runtime,
-    bos_id: int | None = None,
+    ids: Sequence[int] = (),
     eos_ids: Collection[int] = (),
 ) -> Iterator[str]:
     """Generate a continuation of `text` as a stream of strings, stopping early at any of `eos_ids` (default: EOS).
 
-    An incomplete final character is dropped. Errors from `generate_tokens` and `Tokenizer.encode` propagate.
+    `ids` replaces the encoding of the text, including its start token. An incomplete final character is dropped. Errors
+    from `generate_tokens` and `Tokenizer.encode` propagate.
     """
-    prompt = tokenizer.encode(text)
-    start, eos_ids = tokenizer.eos_id if bos_id is None else bos_id, eos_ids or (tokenizer.eos_id,)
+    start, *prompt = ids or (tokenizer.eos_id, *tokenizer.encode(text))
+    eos_ids = eos_ids or (tokenizer.eos_id,)
     tokens = generate_tokens(model, [start, *prompt], sampling, eos_id=eos_ids, runtime=runtime)
 
     def next_token() -> int | None:
@@ -41,19 +42,18 @@ def generate_text(
 
 
 def compute_text_loss(
-    model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime, bos_id: int | None = None
+    model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime, ids: Sequence[int] = ()
 ) -> float:
     """Compute the mean loss of a text, in nats per token.
 
-    Every token of the text is predicted, and the first is predicted from the BOS token. No EOS token is appended. As in
-    validation, a text longer than the context is split into independent sequences of `context_length` tokens.
+    Every token of the text is predicted, and the first is predicted from the EOS token. No EOS token is appended. As in
+    validation, a text longer than the context is split into independent sequences of `context_length` tokens. `ids`
+    replaces the encoding of the text, including its start token.
 
     Raises:
         DataError: The text has no tokens.
     """
-    tokens = torch.tensor(
-        [tokenizer.eos_id if bos_id is None else bos_id, *tokenizer.encode(text)], device=runtime.device
-    )
+    tokens = torch.tensor(ids or [tokenizer.eos_id, *tokenizer.encode(text)], device=runtime.device)
     if len(tokens) < 2:
         raise DataError("cannot compute the loss of an empty text. Pass at least one token.")
     inputs_and_targets = [

@@ -1,6 +1,7 @@
 """Copy a run into our layout for publishing runs as datasets, which follows shawnghu/nanogpt-fullbatch.
 
-    config.json, config.yaml, metrics.jsonl, result.json, origin.json, tokenizer.json, tokenizer_info.json
+    config.json, config.yaml, metrics.jsonl, result.json, origin.json, conventions.json
+    tokenizer.json, tokenizer_info.json
     dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz
     dynamics/probe_set_DIGEST.safetensors    a fixed sample of sequences on which training dynamics are measured
     micro_batches/step_000122.npz            loss and token count of every micro-batch
@@ -24,6 +25,7 @@ from typing import BinaryIO
 
 from safetensors.torch import save
 
+from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
 from llama_c4.checkpoint.origin import ORIGIN_FILE
 from llama_c4.checkpoint.paths import (
     ANALYSIS_FOLDER,
@@ -41,7 +43,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.user_code.record import read_code_files
 
 RECORD_FILES = (Path("metrics.jsonl"), SCALARS_FILE)
-PLAIN_FILES = (Path("config.yaml"), Path("result.json"), Path(ORIGIN_FILE), UNITS_FILE)
+PLAIN_FILES = (Path("config.yaml"), Path("result.json"), Path(ORIGIN_FILE), Path(CONVENTIONS_FILE), UNITS_FILE)
 
 _STEP_FILE = re.compile(r"update_(\d+)(\.\w+)")
 _ANALYSIS_FOLDER_NAME = re.compile(r"update_(\d+)")

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
 from llama_c4.checkpoint.origin import ORIGIN_FILE
 from llama_c4.checkpoint.paths import (
     ANALYSIS_FOLDER,
@@ -107,7 +108,7 @@ def link_run(published: Path, folder: Path) -> None:
 
 def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
     """Yield (path within the run folder, published file) pairs."""
-    for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, ORIGIN_FILE, SCALARS_FILE, UNITS_FILE):
+    for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, ORIGIN_FILE, CONVENTIONS_FILE, SCALARS_FILE, UNITS_FILE):
         if (published / name).is_file():
             yield Path(name), published / name
     for file in filter(Path.is_file, (published / CODE_FOLDER).rglob("*")):

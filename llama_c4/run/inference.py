@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, final
 
+from llama_c4.checkpoint.conventions import Conventions
 from llama_c4.checkpoint.huggingface import read_weights_file
 from llama_c4.checkpoint.huggingface_weights import LazyWeights
 from llama_c4.checkpoint.paths import (
@@ -30,6 +31,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_same_ids
+from llama_c4.data.tokenization.prompt_encoder import PromptEncoder
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.evaluation.text import compute_text_loss, generate_text
 from llama_c4.log import get_logger
@@ -40,7 +42,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.model_tokenizer import find_tokenizer
-from llama_c4.run.pretrained import PretrainedWeights, read_pretrained
+from llama_c4.run.pretrained import PretrainedWeights, find_conventions, read_pretrained
 from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.run.stored_model import resolve_stored_model
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
@@ -138,16 +140,36 @@ class LoadedRun:
         """
         return find_tokenizer(self.config, self.weights)
 
+    @cached_property
+    def _inherited(self) -> Conventions | None:
+        return None if self.is_foreign else find_conventions(self.weights)
+
+    @cached_property
+    def prompt_encoder(self) -> PromptEncoder | None:
+        """The encoder of a Hugging Face model, or of a run that descends from one. None for other runs."""
+        if not self.is_foreign and self._inherited is None:
+            return None
+        inherited = self._inherited.files.get(TOKENIZER_FILE) if self._inherited else None
+        return PromptEncoder(inherited or self.tokenizer.data.decode(), name=str(self.path))
+
+    def _encode_with_start(self, text: str) -> list[int]:
+        if self.prompt_encoder is None:
+            return [self.bos_id, *self.tokenizer.encode(text)]
+        return self.prompt_encoder.encode_with_start(text, self.bos_id)
+
     @property
     def eos_ids(self) -> tuple[int, ...]:
-        """The tokens that end a text: those in a config.json, or else the document separator."""
-        return (self.pretrained.eos_ids if self.pretrained else ()) or (self.tokenizer.eos_id,)
+        """The tokens that end a text: those of a config.json or a Hugging Face source, or else the separator."""
+        described = self.pretrained or self._inherited
+        return (described.eos_ids if described else ()) or (self.tokenizer.eos_id,)
 
     @property
     def bos_id(self) -> int:
-        """The token that starts a text: the `bos_token_id` in a config.json, or else the document separator."""
-        bos_id = self.pretrained.bos_id if self.pretrained else None
-        return self.tokenizer.eos_id if bos_id is None else bos_id
+        """The token that starts a text: the BOS of a config.json or a Hugging Face source, or else the EOS."""
+        described = self.pretrained or self._inherited
+        if described is not None and described.bos_id is not None:
+            return described.bos_id
+        return self.eos_ids[0] if self._inherited else self.tokenizer.eos_id
 
     def generate(
         self,
@@ -162,7 +184,7 @@ class LoadedRun:
 
         The prompt starts a new document, after `bos_id`. Generation stops after `tokens` tokens or at any of
         `eos_ids`. When the text outgrows `config.model.context_length`, the context is cut to its most
-        recent half.
+        recent half. A Hugging Face model, or a run that descends from one, reads special tokens in the prompt.
 
         Args:
             text: The prompt. An empty prompt generates a document from the start.
@@ -193,7 +215,7 @@ class LoadedRun:
             text,
             sampling,
             runtime=self.runtime,
-            bos_id=self.bos_id,
+            ids=self._encode_with_start(text),
             eos_ids=self.eos_ids,
         )
 
@@ -202,11 +224,13 @@ class LoadedRun:
 
         Every token of the text is scored. The first token is predicted from `bos_id`, and no final separator is scored.
         A text longer than `config.model.context_length` is split into independent sequences, as in validation.
+        Special tokens are read as in `generate`; one that replaces `bos_id` at the start is not scored.
 
         Raises:
             UserError: The tokenizer is unavailable, or the text is empty.
         """
-        return compute_text_loss(self.language_model, self.tokenizer, text, runtime=self.runtime, bos_id=self.bos_id)
+        ids = self._encode_with_start(text)
+        return compute_text_loss(self.language_model, self.tokenizer, text, runtime=self.runtime, ids=ids)
 
     def records(self, kind: str = "train") -> list[dict[str, Any]]:
         """Return the run's metric records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.

@@ -14,6 +14,7 @@ from typing import Any, cast, final
 import torch
 
 from llama_c4.checkpoint.components import OBSERVER_PREFIX
+from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
 from llama_c4.checkpoint.origin import get_source, write_origin
 from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.run_folder import RunFolder
@@ -50,6 +51,7 @@ from llama_c4.run.storage import (
     build_logger,
     hash_weights,
 )
+from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.environment_record import describe_environment
@@ -140,6 +142,8 @@ class Run:
         self._is_finished, self._start = False, start
         if start is not None:
             write_origin(folder.path, start.source.origin)
+            if start.conventions is not None:
+                write_text(folder.path / CONVENTIONS_FILE, start.conventions.serialize())
         if recorder is not None:
             cast("SyncEngine", engine).observer = recorder
         self.environment = describe_environment(self.runtime)

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
+from llama_c4.checkpoint.conventions import CONVENTIONS_FILE, Conventions, collect_conventions, read_conventions
 from llama_c4.checkpoint.huggingface_weights import LazyWeights
-from llama_c4.checkpoint.paths import CONFIG_FILE, STATE_FILE, find_run_folder, find_standalone_weights
+from llama_c4.checkpoint.paths import CONFIG_FILE, STATE_FILE, TOKENIZER_FILE, find_run_folder, find_standalone_weights
 from llama_c4.checkpoint.weights import Weights
 from llama_c4.config.architecture import require_llama
 from llama_c4.config.compose import compose_config, load_config, read_values, restore_config
@@ -51,6 +52,24 @@ def has_only_weights(path: Path) -> bool:
     return not is_in_epoch_checkpoint and bool(find_standalone_weights(path) or find_pretrained(path))
 
 
+def find_conventions(weights: Weights) -> Conventions | None:
+    """Find the conventions of a Hugging Face model, or of the one that a run or export descends from.
+
+    Returns:
+        None if there is no such model, or if it has no tokenizer.
+    Raises:
+        CheckpointError: A file is corrupt.
+    """
+    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
+        return collect_conventions(weights.pretrained) if weights.pretrained.find_file(TOKENIZER_FILE) else None
+    folder = weights.path if weights.path.is_dir() else weights.path.parent
+    stored = read_conventions(folder) or read_conventions(find_run_folder(weights.path) or folder)
+    if stored is None or not isinstance(weights, PretrainedWeights):
+        return stored
+    own = collect_conventions(weights.pretrained)  # the files of a transformers folder take precedence
+    return dataclasses.replace(own, files={**stored.files, **own.files})
+
+
 def read_pretrained(pretrained: PretrainedModel, overrides: Sequence[str]) -> tuple[PretrainedWeights, RunConfig]:
     """Build a model's config, then download its weights if necessary and verify them.
 
@@ -71,7 +90,11 @@ def read_pretrained(pretrained: PretrainedModel, overrides: Sequence[str]) -> tu
     run_config = _find_run_config(pretrained)
     tree = dataclasses.asdict(cast("Any", run_config or compose_config(["model=20m"], follows_cache=False)))
     tree["model"] |= pretrained.settings
-    if run_config is None or run_config.model.context_length != limit:
+    trained_length = tree["model"]["context_length"]
+    # The limit of a fine-tuned model is its source's, which can be far too long as a default for further work.
+    keeps_length = run_config is not None and pretrained.find_file(CONVENTIONS_FILE) is not None
+    keeps_length &= (length if isinstance(length, int) else 0) <= trained_length <= limit
+    if run_config is None or (trained_length != limit and not keeps_length):
         _set_context_length(tree, limit)
     if run_config is None:
         evaluation = tree["evaluation"]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any
 
-import tokenizers
 from lm_eval.api.instance import Instance
 from lm_eval.api.model import TemplateLM
 from lm_eval.defaults import DEFAULT_MAX_GEN_TOKS
@@ -42,7 +41,7 @@ class HarnessModel(TemplateLM):
         self.run, self._device = run, run.runtime.device
         self.max_length = context_length or (limit if run.is_foreign else validation_length)
         self.truncated: set[tuple[str, ...]] = set()
-        self._text_start = _find_added_prefix(run.tokenizer.data) if run.is_foreign else [run.bos_id]
+        self._encoder = run.prompt_encoder
         self._rng = make_generator(0, "tasks")
         self._scorer = Scorer(
             model=run.language_model,
@@ -61,7 +60,10 @@ class HarnessModel(TemplateLM):
 
     def tok_encode(self, string: str, add_special_tokens: bool | None = None, **_: Any) -> list[int]:
         """Encode a text. Unless `add_special_tokens` is False, start it as the model's texts start."""
-        return ([] if add_special_tokens is False else self._text_start) + self.run.tokenizer.encode(string)
+        ids = (self._encoder or self.run.tokenizer).encode(string)
+        if add_special_tokens is False:
+            return ids
+        return [self.run.bos_id, *ids] if self._encoder is None else self._encoder.add_prefix(ids)
 
     def loglikelihood(self, requests: list[Instance], disable_tqdm: bool = False) -> list[tuple[float, bool]]:
         """Score continuations, and break ties pseudo-randomly.
@@ -147,14 +149,6 @@ class HarnessModel(TemplateLM):
                     done, num_tokens = done + 1, num_tokens + len(output)
                     display.update(tokens=num_tokens, fraction=done / len(requests))
         return texts
-
-
-def _find_added_prefix(tokenizer_json: bytes) -> list[int]:
-    """Return the special tokens that a tokenizer puts before every text."""
-    tokenizer = tokenizers.Tokenizer.from_str(tokenizer_json.decode())
-    tokenizer.no_padding()
-    encoding = tokenizer.encode("a")
-    return encoding.ids[: len(list(takewhile(bool, encoding.special_tokens_mask)))]
 
 
 def _read_generation_options(options: Mapping[str, Any], task: str | None) -> tuple[Sampling, tuple[str, ...]]:

@@ -14,15 +14,17 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from llama_c4.checkpoint.conventions import Conventions
 from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.origin import find_runs_from, get_source
-from llama_c4.checkpoint.paths import CONFIG_FILE, list_checkpoints
+from llama_c4.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, list_checkpoints
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.checkpoint.weights import StoredWeights
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.tokenization.prompt_encoder import PromptEncoder
 from llama_c4.data.tokenization.same_ids import find_id_difference
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.log import get_logger
@@ -30,6 +32,7 @@ from llama_c4.optim.group_lrs import LR_FACTOR
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.model_tokenizer import find_tokenizer
+from llama_c4.run.pretrained import find_conventions
 from llama_c4.run.probes import Trainable
 from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
@@ -50,6 +53,7 @@ class Start:
     config: RunConfig
     inputs: RunInputs
     source: Source
+    conventions: Conventions | None = None
 
     @property
     def initial_weights(self) -> Mapping[str, Tensor] | None:
@@ -153,7 +157,31 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
             f"{subject}: its content has changed since {earlier[0]} started from it, so this is a new run. To "
             f"continue that run, use --resume {earlier[0]}"
         )
-    return start
+    return replace(start, conventions=_inherit_conventions(source, inputs.cache, subject))
+
+
+def _inherit_conventions(source: Source, cache: TokenCache, subject: str) -> Conventions | None:
+    """Take over the conventions of a Hugging Face model, and warn if the cache delimits its documents differently."""
+    conventions, separator = find_conventions(source.weights), cache.eos_id
+    if conventions is None or separator is None:
+        return conventions
+    if (tokenizer_json := conventions.files.get(TOKENIZER_FILE)) is not None:
+        prefix = PromptEncoder(tokenizer_json, name=source.origin.source).prefix
+        if prefix not in ([], [separator]):
+            logger.warning(
+                f"{subject}: its tokenizer starts every text with BOS (id {prefix[0]}), but the documents in "
+                f"{cache.path} follow only a separator (id {separator}). Training uses no BOS; generate, loss, tasks "
+                "and exports still do."
+            )
+    if separator in conventions.eos_ids:
+        return conventions
+    if conventions.eos_ids:
+        logger.warning(
+            f"{subject}: its EOS is id {' or '.join(map(str, conventions.eos_ids))}, but {cache.path} separates "
+            f"documents with id {separator}, so generation will stop at that too. To train with the source's EOS, run "
+            "`llama-c4 prepare` with the same overrides, a new data.cache_dir, and no data.tokenizer or data.eos_token."
+        )
+    return replace(conventions, eos_ids=(*conventions.eos_ids, separator))
 
 
 def _check_tokenizer(config: RunConfig, source: Source, cache: TokenCache, subject: str) -> None:

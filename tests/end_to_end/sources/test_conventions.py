@@ -1,0 +1,120 @@
+"""A Hugging Face model's special tokens, chat template and limits apply to it and to the runs that descend from it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import CheckpointError
+from llama_c4.run.inference import open_run
+from tests.data.small_corpus import EOS
+from tests.end_to_end.pretrained.conftest import edit_json, folder  # noqa: F401 - fixture
+from tests.end_to_end.sources.conftest import KEEP_EPOCHS, PARENT, fit
+from tests.end_to_end.sources.test_init import TINY_RUN, corpus_overrides
+
+pytestmark = pytest.mark.slow
+
+BOS, END, PAD = 320, 321, 322
+TEXTS = ("the cat", "the<|end|>cat", "<s>the<|end|>", "<|end|>the")
+
+
+@pytest.fixture
+def chat_model(folder: Path) -> Path:  # noqa: F811
+    """A model with a chat template, whose BOS, EOS and padding tokens all differ from the separator `EOS`."""
+    transformers = pytest.importorskip("transformers")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    tokenizer.add_tokens(["<s>", "<|end|>", "<pad>"], special_tokens=True)
+    tokenizer.add_special_tokens({"bos_token": "<s>", "eos_token": "<|end|>", "pad_token": "<pad>"})
+    tokenizer.add_bos_token = True
+    tokenizer.chat_template = "{% for message in messages %}{{ message.content }}<|end|>{% endfor %}"
+    assert tokenizer("<|end|><pad>").input_ids == [BOS, END, PAD]
+    ids = {"bos_token_id": BOS, "eos_token_id": END, "pad_token_id": PAD}
+    torch.manual_seed(0)
+    model = transformers.AutoModelForCausalLM.from_config(
+        transformers.AutoConfig.from_pretrained(folder, vocab_size=PAD + 1, **ids)
+    )
+    for saved in (model, tokenizer):
+        saved.save_pretrained("chat")
+    edit_json(Path("chat/generation_config.json"), do_sample=True, temperature=0.6)
+    return Path("chat")
+
+
+def test_special_tokens_in_a_prompt_encode_as_in_transformers(chat_model: Path) -> None:
+    import transformers
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained(chat_model)
+    model, run = transformers.AutoModelForCausalLM.from_pretrained(chat_model), llama_c4.load(chat_model)
+    for text in TEXTS:
+        ids = torch.tensor([tokenizer(text, add_special_tokens=not text.startswith("<s>")).input_ids])
+        assert run.loss(text) == pytest.approx(model(ids, labels=ids).loss.item(), abs=1e-5)
+        greedy = model.generate(ids, max_new_tokens=3, do_sample=False)[0, ids.shape[1] :]
+        expected = "".join(run.tokenizer.decode_stream(greedy.tolist(), prompt=ids[0].tolist()))
+        assert run.generate(text, tokens=3, temperature=0) == text + expected
+    edit_json(chat_model / "tokenizer.json", post_processor=None)  # a chat then starts with its own first token
+    ids = torch.tensor([tokenizer(TEXTS[-1], add_special_tokens=False).input_ids])
+    assert llama_c4.load(chat_model).loss(TEXTS[-1]) == pytest.approx(model(ids, labels=ids).loss.item(), abs=1e-5)
+
+
+def test_descendants_and_their_exports_keep_the_conventions(chat_model: Path, caplog: pytest.LogCaptureFixture) -> None:
+    import transformers
+
+    data = [*corpus_overrides("corpus"), *TINY_RUN, "optim.lr=0", "data.cache_dir=cache"]
+    llama_c4.prepare(compose_config([f"training.init_from={chat_model}", *data, f"data.eos_token='{EOS}'"]))
+    fit(f"training.init_from={chat_model}", *data, *KEEP_EPOCHS)
+    assert f"with BOS (id {BOS})" in caplog.text and f"its EOS is id {END}, but" in caplog.text
+    source = llama_c4.load(chat_model)
+    losses = [source.loss(text) for text in TEXTS]
+    files = {file.name: file.read_bytes() for file in chat_model.glob("[tc][oh]*")}
+    assert files.keys() == {"tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "config.json"}
+    del files["config.json"]
+    shutil.rmtree(chat_model)
+
+    branch = fit(f"training.branch_from={PARENT}/checkpoints/epoch-0001", "training.total_tokens=1120")
+    assert main(["export", str(branch), "--to", "first"]) == 0
+    last = fit("training.init_from=first", *data, "run.name=last")
+    assert main(["export", str(last), "--to", "plain", "--as", "safetensors"]) == 0
+    assert main(["export", str(last), "--to", "dataset", "--as", "dataset"]) == 0
+    assert main(["export", "plain", "--to", "hf"]) == 0
+    for path in (PARENT, last, "plain", "dataset", "hf"):
+        run = llama_c4.load(path)
+        assert (run.bos_id, run.eos_ids, run.config.model.context_length) == (BOS, (END, 0), 16)
+        assert [run.loss(text) for text in TEXTS] == pytest.approx(losses, abs=1e-5)
+    assert open_run(Path("hf"), ["evaluation.context_length=64"]).config.model.context_length == 64
+    assert {name: Path("hf", name).read_bytes() for name in files} == files
+    model = transformers.AutoModelForCausalLM.from_pretrained("hf")
+    for config in (model.config, model.generation_config):
+        assert (config.bos_token_id, config.eos_token_id, config.pad_token_id) == (BOS, [END, 0], PAD)
+    assert (model.config.max_position_embeddings, model.generation_config.temperature) == (64, 0.6)
+
+    pytest.importorskip("lm_eval")
+    from llama_c4.tasks.harness_model import HarnessModel
+
+    expected = transformers.AutoTokenizer.from_pretrained("hf")(TEXTS[1]).input_ids
+    assert HarnessModel(llama_c4.load(last)).tok_encode(TEXTS[1]) == expected and expected[0] == BOS
+
+
+def test_matching_cache_gives_no_warning(folder: Path, caplog: pytest.LogCaptureFixture) -> None:  # noqa: F811
+    command = [f"training.init_from={folder}", *corpus_overrides("corpus"), *TINY_RUN]
+    llama_c4.prepare(compose_config(command))
+    run = fit(*command)
+    assert "BOS" not in caplog.text and "EOS" not in caplog.text
+    stored = json.loads((run / "conventions.json").read_text())
+    edit_json(run / "conventions.json", files=stored["files"] | {"../outside": ""})
+    assert main(["export", str(run), "--to", "hf"]) == 0 and not Path("outside").exists()
+    edit_json(run / "conventions.json", eos_ids="x")
+    with pytest.raises(CheckpointError, match=r"conventions\.json: invalid eos_ids"):
+        llama_c4.load(run).generate()
+
+
+def test_error_names_the_checkpoints_of_a_trainer(folder: Path) -> None:  # noqa: F811
+    for step in (5, 10):
+        shutil.copytree(folder, f"trainer/checkpoint-{step}")
+    with pytest.raises(CheckpointError, match=r"checkpoint-5, checkpoint-10; .* such as trainer/checkpoint-10$"):
+        llama_c4.load("trainer")
