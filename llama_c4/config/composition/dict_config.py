@@ -3,6 +3,7 @@
 Some keys are mutually exclusive: setting one clears the other's default. For example, setting `training.total_tokens`
 unsets the default `training.tokens_per_parameter`. A merged config does not record where its values came from, so a
 value counts as explicit if the running application overrides its key or if no built-in file sets the key to that value.
+A source or a tokenizer replaces only the values that `user_choices.py` cannot attribute to the user, with a warning.
 """
 
 from __future__ import annotations
@@ -15,12 +16,19 @@ from hydra.core.hydra_config import HydraConfig
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.compose import apply_cache_defaults, apply_presets, compose_defaults, expand_home, restore_config
+from llama_c4.config.compose import apply_cache_defaults, apply_presets, expand_home, restore_config
 from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.composition.source_defaults import apply_source_defaults
-from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
+from llama_c4.config.composition.source_defaults import Inherited, apply_source_defaults, list_chosen_settings
+from llama_c4.config.composition.tokenizer_defaults import (
+    CACHE_KEY,
+    EOS_KEY,
+    VOCAB_KEY,
+    apply_tokenizer_defaults,
+    list_chosen_keys,
+)
+from llama_c4.config.composition.user_choices import find_user_choices, list_overridden
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
 from llama_c4.config.conf_files import CONTROL_GROUP
 from llama_c4.config.custom_model import with_parameter_counts
@@ -58,20 +66,24 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     container: Any = OmegaConf.to_container(config)
     values = flatten_keys({name: container[name] for name in sections})
     hydra = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
-    overridden = {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
-    explicit = overridden | {
+    explicit = list_overridden(hydra) | {
         key for key, value in values.items() if (key, format_value(value)) not in list_built_in_values()
     }
     _unset_replaced_defaults(config, values, explicit)
     complete_custom_sections(config, explicit=explicit)
+    chosen, selected = find_user_choices(values, hydra)
+    chosen |= explicit
+    given = flatten_keys(resolve_settings(config, sections)[0])
     inherited = apply_source_defaults(
-        config, lambda: explicit | _list_selected_groups(values), lambda: resolve_settings(config.run, prefix="run.")[0]
+        config, lambda: chosen | list_chosen_settings(selected), lambda: resolve_settings(config.run, prefix="run.")[0]
     )
+    has_source = inherited != Inherited()
     explicit.update(inherited.keys)
-    apply_tokenizer_defaults(config, explicit)
+    apply_tokenizer_defaults(config, list_chosen_keys(config, {*chosen, *inherited.keys}, selected.defaults.files))
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
     tree, unresolved = resolve_settings(config, names)
+    derived = flatten_keys(tree)
     expand_home(tree)
     if values.get("data.name") != "c4":  # not the default corpus
         explicit.add("data")
@@ -79,7 +91,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
         default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
         changed_data = {name: value for name, value in container["data"].items() if value != default_data.get(name)}
         corpus_defaults: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
-        if inherited.keys:  # inherit again, for the new corpus
+        if has_source:  # inherit again, for the new corpus
             config = copy.deepcopy(original)
             OmegaConf.set_readonly(config, False)
             OmegaConf.set_struct(config, False)
@@ -97,13 +109,26 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     validator = TreeValidator(tree, {}, fallback, is_saved=False, errors=errors, invalid_keys=set(unresolved))
     run = with_parameter_counts(validator.validate())
     inherited.check(run)
+    _report_replaced_values(given, derived, chosen, has_source=has_source)
     return run
 
 
-def _list_selected_groups(values: dict[str, Any]) -> set[str]:
-    """List the groups whose variant is not the default, which the user must therefore have selected."""
-    defaults = flatten_keys(compose_defaults([]))
-    return {group for group in get_fields(RunConfig) if values.get(f"{group}.name") != defaults.get(f"{group}.name")}
+def _report_replaced_values(
+    given: dict[str, Any], derived: dict[str, Any], chosen: Collection[str], *, has_source: bool
+) -> None:
+    """Warn of the values that a source or a tokenizer has replaced, because the user may have meant a default."""
+    keys = given.keys() - {"training.source_digest"} if has_source else given.keys() & {CACHE_KEY, EOS_KEY, VOCAB_KEY}
+    changes = [
+        f"\n  {key}: {format_value(given[key])} → {format_value(derived[key])}"
+        for key in sorted(keys)
+        if key not in chosen and derived.get(key, given[key]) != given[key]
+    ]
+    if changes:
+        logger.warning(
+            f"these settings have their default values in the DictConfig, so they are taken from the "
+            f"{'source' if has_source else 'tokenizer'}:{''.join(changes)}\nTo keep a default, pass it as an override: "
+            "on your application's command line, to hydra.compose(…, return_hydra_config=True) or to llama_c4.compose."
+        )
 
 
 def is_multirun_job() -> bool:

@@ -24,7 +24,7 @@ from llama_c4.config.composition.source_defaults import Inherited
 from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.identity import run_folder
+from llama_c4.config.identity import run_folder, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.run.sources.read import read_source
@@ -77,7 +77,7 @@ def inherit_settings(
     values = flatten_keys(origin.config)
     if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):
         raise ConfigError(f"training.{kind}_from={name}: its config contains ${{…}}, which cannot be inherited.")
-    _require_own_code(config, origin, chosen)
+    _require_own_code(parent, origin, chosen)
     skipped = {key for keys in EXCLUSIVE_KEYS.values() if not set(keys).isdisjoint(chosen) for key in keys}
     if origin.recipe is None:  # a foreign model's context length is only its limit
         values["model.context_length"] = min(values["model.context_length"], config.model.get("context_length", 1024))
@@ -98,7 +98,7 @@ def inherit_settings(
         is_selected = group in chosen or config[group].get("name") == "custom"
         is_same_variant = not is_selected or section.get("name") == config[group].get("name")
         if "name" in section and not is_selected:  # the source's variant, which may have other keys
-            sections[group] = dict(section)
+            sections[group] = _drop_code(section)
             _replace_variant(config[group], section, [key for key in chosen if key.startswith(f"{group}.")])
         for key, value in values.items():
             head, _, rest = key.partition(".")
@@ -167,11 +167,19 @@ def _replace_variant(node: DictConfig, section: Mapping[str, Any], chosen: Colle
         del node[name]
 
 
-def _require_own_code(config: DictConfig, origin: Origin, chosen: Collection[str]) -> None:
+def _drop_code(section: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy a section without the classes that it names and their arguments, at any depth."""
+    return {
+        name: _drop_code(value) if isinstance(value, Mapping) else value
+        for name, value in section.items()
+        if name not in ("class_path", "_target_", "init_args")
+    }
+
+
+def _require_own_code(parent: RunConfig, origin: Origin, chosen: Collection[str]) -> None:
     """Raise ConfigError if the source was trained with code that the user has neither named nor replaced."""
-    recipe = origin.recipe or {}
     missing = []
-    for key, value in recipe.items():
+    for key, value in select_settings(parent, "recipe").items():
         group, section = key.partition(".")[0], key.rpartition(".")[0]
         is_code = key.endswith((".class_path", "._target_")) and value is not None
         if is_code and (origin.kind == "branch" or group == "model"):
@@ -201,7 +209,7 @@ def _inherit_tokenizer(config: DictConfig, origin: Origin, chosen: Collection[st
     is_prepared = (cache_dir / MANIFEST_FILE).is_file()
     if "tokenizer" not in data or "data.tokenizer" in chosen or ("data.cache_dir" in chosen and is_prepared):
         return set()
-    settings = dict(origin.tokenizer)
+    settings = {name: value for name, value in origin.tokenizer.items() if f"data.{name}" in _TOKENIZER_KEYS}
     is_source_cache = origin.recipe is not None and cache_dir.resolve() == Path(source_data["cache_dir"]).resolve()
     if is_source_cache and "tokenizer" in source_data:  # as that cache was prepared, such as with tokenizer=train
         settings = {name: source_data[name] for name in ("tokenizer", "tokenizer_revision", "eos_token")}

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from bisect import bisect_left
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.checkpoint.origin import Origin
@@ -54,6 +56,14 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
         raise ConfigError(
             f"{subject}: the new run would be written to {run_folder(config)}, in the source's run folder. Set "
             "run.name=NAME, or run.name=null for a generated name."
+        )
+    source, folder = Path(origin.source), run_folder(config).resolve()
+    # The second path is that of a link, which would move with the folder.
+    paths = (source.resolve(), source.parent.resolve() / source.name) if os.path.exists(source) else ()  # noqa: PTH110 - no errors
+    if any(Path(os.path.normpath(path)).is_relative_to(folder) for path in paths):
+        raise ConfigError(
+            f"{subject}: the source is inside the new run's folder, {run_folder(config)}. Set another run.name, or "
+            "run.name=null for a generated name."
         )
     if differences := _compare_architectures(config.model, parent.model):
         raise ConfigError(

@@ -10,6 +10,7 @@ from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
+from tests.config.composition.test_tokenizer_defaults import write_tokenizer
 
 TOY = (
     "model=tiny data=markov model.num_layers=1 model.context_length=16 model.vocab_size=64 data.train_tokens=4096 "
@@ -74,3 +75,13 @@ def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
     overrides = "model=tiny loader=v1 data.cache_dir=cache"
     config = convert_dict_config(compose_plain(overrides))
     assert config == llama_c4.compose(*overrides.split()) and config.data.name == "markov"
+
+
+@pytest.mark.slow
+def test_a_tokenizer_replaces_only_defaults_and_reports_them(tmp_path, caplog):
+    write_tokenizer(tmp_path / "mine", config={"eos_token_id": 320})
+    command = f"data.tokenizer={tmp_path}/mine/"
+    config = convert_dict_config(compose_plain(command))
+    assert f"model.vocab_size: 32000 → {config.model.vocab_size}" in caplog.text
+    config = convert_dict_config(compose_plain(f"{command} model.vocab_size=4096 data.eos_token='<|endoftext|>'"))
+    assert (config.model.vocab_size, config.data.eos_token) == (4096, "<|endoftext|>")  # both are in built-in files
