@@ -10,12 +10,14 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.fake_runs import outputs
+from tests.hub_guard import forbid_remote_requests
 from tests.launch.slurm.fixtures import (
     slurm,
     slurm_daemons,
@@ -95,6 +97,13 @@ def wandb_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wa
         monkeypatch.setenv("HOME", str(tmp_path))
         yield server
         server.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def _fast_tests_stay_offline(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test that is not marked slow if it contacts the Hugging Face Hub from this process."""
+    with nullcontext() if request.node.get_closest_marker("slow") else forbid_remote_requests():
+        yield
 
 
 @pytest.fixture(autouse=True)

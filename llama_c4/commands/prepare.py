@@ -68,10 +68,12 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
     """Shorten the overrides as far as possible without changing the token cache or the training results."""
     from llama_c4.config.compose import compose_config
     from llama_c4.config.identity import recipe_identity
+    from llama_c4.config.pretrained.hub import forbid_downloads
 
     def compute_identity(candidate: list[str]) -> object:
         try:
-            config = compose_config(candidate)
+            with forbid_downloads():
+                config = compose_config(candidate)
         except ConfigError:
             return None
         return config.data.cache_dir, recipe_identity(config)

@@ -24,6 +24,7 @@ from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.fields import leaves
 from llama_c4.config.identity import list_recipe_differences, run_folder
 from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.workers import num_data_shards
@@ -191,7 +192,7 @@ def format_prepare_command(overrides: Sequence[str], changes: Mapping[str, Any])
     expected = compose_config([*base_args, *cache_settings, *changed_args])
     for arg in cache_settings:
         reduced = [other for other in cache_settings if other != arg]
-        with suppress(ConfigError):
+        with suppress(ConfigError), forbid_downloads():
             cache_settings = (
                 reduced if compose_config([*base_args, *reduced, *changed_args]) == expected else cache_settings
             )

@@ -7,8 +7,11 @@ import importlib
 import logging
 import re
 from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import final
+
+from llama_c4.config.errors import ConfigError
 
 _HUB_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@(\S+))?", re.ASCII)
 _NOT_FOUND_ERRORS = {"EntryNotFoundError", "RemoteEntryNotFoundError", "RevisionNotFoundError", "HFValidationError"}
@@ -16,6 +19,10 @@ _NOT_FOUND_ERRORS = {"EntryNotFoundError", "RemoteEntryNotFoundError", "Revision
 
 class HubError(Exception):
     """A download failed. The message gives the reason and the fix, without the repository's name."""
+
+
+_outcomes: dict[tuple[str, str, str | None], Path | HubError | None] = {}  # the latest result of each download
+_may_download = ContextVar("may_download", default=True)
 
 
 @final
@@ -52,6 +59,19 @@ def parse_hub_name(name: str) -> tuple[str, str | None] | None:
     return None if match is None else (match[1], match[2])
 
 
+@contextlib.contextmanager
+def forbid_downloads() -> Iterator[None]:
+    """Make no request inside the context, for trying out configs that the user has not asked for.
+
+    `download_file` repeats the outcomes of this process's earlier downloads, and raises ConfigError for other files.
+    """
+    token = _may_download.set(False)
+    try:
+        yield
+    finally:
+        _may_download.reset(token)
+
+
 def download_file(repository: str, filename: str, revision: str | None) -> Path | None:
     """Download a file, or find it in the Hub cache. Its folder in the cache is named for the commit.
 
@@ -60,6 +80,20 @@ def download_file(repository: str, filename: str, revision: str | None) -> Path 
     Raises:
         HubError: The Hub denies access or cannot be reached, or the cache cannot be written.
     """
+    key = (repository, filename, revision)
+    if _may_download.get():
+        try:
+            _outcomes[key] = _request_file(*key)
+        except HubError as error:
+            _outcomes[key] = error
+    elif key not in _outcomes:
+        raise ConfigError(f"{repository}: {filename} has not been downloaded.")
+    if isinstance(outcome := _outcomes[key], HubError):
+        raise outcome
+    return outcome
+
+
+def _request_file(repository: str, filename: str, revision: str | None) -> Path | None:
     from huggingface_hub import hf_hub_download  # slow to import
 
     try:

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.pretrained.config_json import ModelDescription, translate_config
 from llama_c4.config.pretrained.hub import HubError, download_file, parse_hub_name
+from llama_c4.config.pretrained.tokenizer_files import read_eos_token, read_tokens
 
 CONFIG_JSON, GENERATION_CONFIG, ADAPTER_CONFIG = "config.json", "generation_config.json", "adapter_config.json"
 SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
@@ -117,21 +118,17 @@ class PretrainedModel(ModelFiles, ModelDescription):
         return file
 
     def read_eos_token(self) -> str:
-        """Return the text of the first EOS token in config.json, or else of the EOS token in tokenizer_config.json.
+        """Return the EOS token that `data.tokenizer` also derives, or else the architecture's default EOS.
 
         Raises:
-            DataError: The tokenizer is missing, or neither file names one of its tokens.
+            DataError: The tokenizer is missing, or no file names an EOS token.
         """
-        tokenizer = self.read_json(self.find_tokenizer_file().name)
-        with suppress(KeyError, TypeError, AttributeError, IndexError):  # `Tokenizer` reports an invalid file
-            vocab = tokenizer["model"]["vocab"]  # Unigram lists [piece, score]
-            pieces = vocab if isinstance(vocab, dict) else {entry[0]: index for index, entry in enumerate(vocab)}
-            tokens = {index: piece for piece, index in pieces.items()}
-            tokens |= {token["id"]: token["content"] for token in tokenizer.get("added_tokens") or ()}
-            return str(tokens[self.eos_ids[0]])
-        token = self.read_json("tokenizer_config.json").get("eos_token")
-        token = token.get("content") if isinstance(token, dict) else token
-        if not isinstance(token, str):
+        file = self.find_tokenizer_file()
+        token = read_eos_token(file, self.repository, download=partial(self.find_file, optional=True))
+        if token is None and self.eos_ids:
+            token = read_tokens(file).get(self.eos_ids[0])
+        if token is None:
+            self.read_json(file.name)  # a corrupt tokenizer.json is the more likely cause
             raise DataError(f"{self.name}: config.json has no eos_token_id of tokenizer.json. Set it in a local copy.")
         return token
 

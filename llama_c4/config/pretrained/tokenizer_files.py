@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -20,6 +21,7 @@ _EOS_KEYS = {
     "tokenizer_config.json": "eos_token",
     "config.json": "eos_token_id",
     "special_tokens_map.json": "eos_token",
+    "generation_config.json": "eos_token_id",
 }
 _LOCAL_EOS_KEYS = {"manifest.json": "tokenizer.eos_token", "tokenizer_info.json": "eos_token"}  # caches and exports
 
@@ -89,20 +91,24 @@ def _download_once(repository: str, filename: str, commit: str) -> Path | None:
     return _download(repository, filename, commit)
 
 
-def read_eos_token(file: Path, repository: str | None) -> str | None:
+def read_eos_token(
+    file: Path, repository: str | None, *, download: Callable[[str], Path | None] | None = None
+) -> str | None:
     """Read the EOS token from the configuration files next to a tokenizer.json. Return None if they name none.
 
     Args:
         file: The tokenizer.json.
         repository: The Hub repository from which `file` was downloaded; None for a local file.
+        download: Replaces the default download of a file of that repository, given its name.
     Raises:
         DataError: A configuration file cannot be downloaded or read.
     """
     if file.name != TOKENIZER_JSON:  # the files next to it describe another tokenizer
         return None
-    tokens = read_tokens(file)
+    tokens, unknown_token = read_tokens(file), None
+    download = download or (lambda name: _download_once(str(repository), name, file.parent.name))
     for name, key in (_EOS_KEYS if repository else _LOCAL_EOS_KEYS | _EOS_KEYS).items():
-        path = _download_once(repository, name, file.parent.name) if repository else file.with_name(name)
+        path = download(name) if repository else file.with_name(name)
         if path is None or not path.is_file():
             continue
         try:
@@ -114,5 +120,7 @@ def read_eos_token(file: Path, repository: str | None) -> str | None:
         value = value.get("content") if isinstance(value, dict) else value
         token = tokens.get(value) if type(value) is int else value
         if isinstance(token, str):
-            return token
-    return None
+            if token in tokens.values():
+                return token
+            unknown_token = unknown_token or token
+    return unknown_token  # `Tokenizer` reports it

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.commands.prepare import minimize_overrides
 from llama_c4.config.compose import compose_config
 from llama_c4.config.composition import tokenizer_defaults
 from llama_c4.config.composition.dict_config import convert_dict_config
@@ -21,7 +22,9 @@ from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.pretrained import tokenizer_files
+from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.run.data_checks import open_run_cache
+from tests import hub_guard
 from tests.data.small_corpus import byte_level_json, text
 
 COMMIT, TAGGED = "1" * 40, "2" * 40
@@ -67,6 +70,29 @@ def test_a_folder_gives_its_eos_token_and_size(files: dict[str, Any], eos_token:
     write_tokenizer(Path("mine"), **files)
     for path in ("mine", "mine/tokenizer.json"):
         assert derive("data=sample", f"data.tokenizer={path}") == (None, eos_token, SIZE, "outputs/caches/sample-322")
+
+
+@pytest.mark.parametrize(
+    ("declared", "eos_token"), [("<end>", "<end>"), (None, "${oc.env:HOME}"), ("<absent>", "${oc.env:HOME}")]
+)
+def test_a_model_and_its_tokenizer_give_the_same_eos_token(declared: str | None, eos_token: str) -> None:
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = {"model_type": "llama", "vocab_size": SIZE, "eos_token_id": [321, 0], **sizes}
+    write_tokenizer(Path("mine"), config=config, tokenizer_config={"eos_token": declared})
+    model = find_pretrained("mine")
+    assert model is not None and model.read_eos_token() == derive("data.tokenizer=mine/")[1] == eos_token
+
+
+@pytest.mark.slow
+def test_a_local_preparation_does_not_contact_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
+    write_tokenizer(Path("mine"))
+    requests = []
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *args, **_: requests.append(args))
+    forget_downloads()
+    overrides = ["data.tokenizer=mine/tokenizer.json", "data.tokenizer_revision=null"]
+    assert main(["prepare", *FILES, *overrides]) == 0
+    minimize_overrides(["data=c4_files", "data.files=en", *overrides])  # its default tokenizer is on the Hub
+    assert not requests
 
 
 def test_explicit_settings_win_and_survive_conversion_to_overrides() -> None:
@@ -212,3 +238,24 @@ def test_denied_missing_and_offline_are_distinguished(monkeypatch: pytest.Monkey
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(ConfigError, match="HF_HUB_OFFLINE is set"):
         compose_config(["data.tokenizer=org/name"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("hub")
+def test_shortening_overrides_reuses_the_downloads_of_the_command() -> None:
+    overrides = ["data=sample", "data.tokenizer=org/name", "data.tokenizer_revision=v1"]
+    assert derive(*minimize_overrides(overrides)) == derive(*overrides)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("hub")
+def test_the_guard_of_fast_tests_allows_only_local_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    with hub_guard.forbid_remote_requests():
+        assert derive("data.tokenizer=org/name")[0] == COMMIT
+    monkeypatch.setattr(hub_guard, "LOCAL_HOSTS", set())  # the mock server now counts as remote
+    with (
+        pytest.raises(pytest.fail.Exception, match="a fast test requested"),
+        hub_guard.forbid_remote_requests(),
+        pytest.raises(ConfigError, match="remote request"),
+    ):
+        derive("data.tokenizer=org/name@v1")
