@@ -15,6 +15,7 @@ from llama_c4.runtime.user_code.record import VERSIONS_FILE
 FINAL_FILE = "final.pt"
 RECOVERY_FOLDER = "rescue"
 CHECKPOINTS_FOLDER = "checkpoints"
+TRUNK_FILE = "trunk.pt"
 WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.yaml"
 HYDRA_FILE = "hydra.yaml"

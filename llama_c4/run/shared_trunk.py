@@ -15,7 +15,7 @@ from typing import Any, final
 from llama_c4.checkpoint.components import OBSERVER_PREFIX, Components
 from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED, read_checkpoint, write_checkpoint
 from llama_c4.checkpoint.header import CheckpointHeader, Position
-from llama_c4.checkpoint.paths import get_recovery_path, list_checkpoints
+from llama_c4.checkpoint.paths import TRUNK_FILE, get_recovery_path, list_checkpoints
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
@@ -24,7 +24,6 @@ from llama_c4.metrics.logger import RunLogger
 from llama_c4.run.probes import SharedContext, Trainable
 from llama_c4.run.storage import hash_weights
 from llama_c4.run.trunk_rules import (
-    TRUNK_FILE,
     TRUNK_INFO_FILE,
     Trunk,
     describe_trunk,

@@ -36,7 +36,7 @@ from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.code_version import compute_source_sha256
 
-TRUNK_FILE, TRUNK_INFO_FILE = "trunk.pt", "trunk.json"
+TRUNK_INFO_FILE = "trunk.json"
 _FINAL_EVALUATION_KEYS = ("evaluation.full_at_end", "evaluation.samples")
 
 

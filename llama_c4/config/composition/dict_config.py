@@ -65,7 +65,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     OmegaConf.set_struct(config, False)
     container: Any = OmegaConf.to_container(config)
     values = flatten_keys({name: container[name] for name in sections})
-    hydra = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
+    hydra: Any = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
     explicit = list_overridden(hydra) | {
         key for key, value in values.items() if (key, format_value(value)) not in list_built_in_values()
     }

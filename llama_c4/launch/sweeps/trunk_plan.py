@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import list_checkpoints
+from llama_c4.checkpoint.paths import TRUNK_FILE, list_checkpoints
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
@@ -27,7 +27,6 @@ from llama_c4.metrics.formatting import format_compact
 from llama_c4.run.data_checks import is_done
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.trunk_rules import (
-    TRUNK_FILE,
     Trunk,
     describe_trunk,
     find_mismatch,
