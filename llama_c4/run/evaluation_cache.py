@@ -7,13 +7,14 @@ from pathlib import Path
 from llama_c4.checkpoint.paths import TOKENIZER_FILE, find_run_folder
 from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.config.schema import MarkovConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.schema import MarkovConfig, RunConfig, TextConfig, TokenFilesConfig
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_same_ids, compare_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.inference import LoadedRun
+from llama_c4.run.model_tokenizer import find_tokenizer, read_tokenizer_record
 
 logger = get_logger(__name__)
 
@@ -49,22 +50,25 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
         else:
             # An export records no cache identity, and equal settings can train different tokenizers on other text.
             if not identity and cache.manifest["tokenizer"] and (_find_folder(run) / TOKENIZER_FILE).is_file():
-                _check_ids(run, cache)
+                _check_ids(run, cache, config)
             return cache, bool(identity)
     cache = TokenCache.open(Path(config.data.cache_dir))
-    _check_ids(run, cache)
+    _check_ids(run, cache, config)
     return cache, False
 
 
-def _check_ids(run: LoadedRun, cache: TokenCache) -> None:
+def _check_ids(run: LoadedRun, cache: TokenCache, config: RunConfig) -> None:
+    """Check that the model can read `cache`, which is the `data.cache_dir` of `config`."""
     data, vocab_size, setting = run.config.data, run.config.model.vocab_size, f"data.cache_dir={cache.path}"
     model = run.pretrained.name if run.pretrained and run.pretrained.repository else _find_folder(run)
     is_token_files = isinstance(data, TokenFilesConfig) and cache.manifest["source"]["kind"] == data.name
     if is_token_files and cache.eos_id == getattr(data, "document_begin", None) and cache.vocab_size <= vocab_size:
         logger.warning(f"{setting}: token files have no tokenizer; assuming that it is the tokenizer of {model}")
         return
+    fingerprint = read_tokenizer_record(run.weights).get("fingerprint")
+    has_same_file = fingerprint is not None and fingerprint == (cache.manifest["tokenizer"] or {}).get("fingerprint")
     try:
-        tokenizer = run.tokenizer
+        tokenizer = find_tokenizer(config, run.weights) if has_same_file else run.tokenizer
     except (CheckpointError, DataError) as error:
         if run.is_foreign or not isinstance(data, TextConfig):
             raise

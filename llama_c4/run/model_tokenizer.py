@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from llama_c4.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, find_run_folder
+from llama_c4.checkpoint.run_folder import ENVIRONMENT_FILE
 from llama_c4.checkpoint.weights import StoredWeights, Weights
-from llama_c4.config.errors import DataError
+from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
+from llama_c4.data.cache import TokenCache
 from llama_c4.data.sources.hub_streaming import download_tokenizer
-from llama_c4.data.tokenization.tokenizer import UNUSED_PREFIX, Tokenizer, load_cached_tokenizer, read_tokenizer
+from llama_c4.data.tokenization.tokenizer import (
+    UNUSED_PREFIX,
+    Tokenizer,
+    compute_file_fingerprint,
+    load_cached_tokenizer,
+    read_tokenizer,
+)
 from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
 from llama_c4.metrics.readers import read_json
 from llama_c4.run.build import open_trained_cache
@@ -27,6 +38,9 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
 
     Pre-tokenized data (token files) comes without a tokenizer. In that case, use the tokenizer.json in the run folder.
     If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.
+
+    Without the training cache, a file with the fingerprint that the run has recorded is used: the one in
+    `data.cache_dir`, or a local `data.tokenizer`.
 
     Raises:
         DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
@@ -56,8 +70,43 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
         )
     if identity is None and (folder / TOKENIZER_FILE).is_file():
         return read_tokenizer(folder, eos_token=data.eos_token)
-    cache = open_trained_cache(config, identity, checkpoint=weights.path)
+    try:
+        cache = open_trained_cache(config, identity, checkpoint=weights.path)
+    except (CheckpointError, DataError):
+        if (tokenizer_copy := _find_identical_tokenizer(data, read_tokenizer_record(weights))) is None:
+            raise
+        return tokenizer_copy
     return load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
+
+
+def read_tokenizer_record(weights: Weights) -> dict[str, Any]:
+    """Read the result of `describe_tokenizer` from the run's environment.json; empty if the run has no such record."""
+    if not isinstance(weights, StoredWeights) or (folder := find_run_folder(weights.path)) is None:
+        return {}
+    environment = read_json(folder / ENVIRONMENT_FILE, [])
+    record = environment.get("tokenizer")
+    if not isinstance(record, dict) or environment.get("cache_identity") != weights.header.cache_identity:
+        return {}
+    types = {"fingerprint": str, "eos_token": str, "eos_id": int, "whole": bool}
+    return record if all(type(record.get(key)) is kind for key, kind in types.items()) else {}
+
+
+def describe_tokenizer(cache: TokenCache) -> dict[str, Any] | None:
+    """Describe a cache's tokenizer for environment.json. Return None if it has none."""
+    if (record := cache.manifest["tokenizer"]) is None:
+        return None
+    fields = {key: record[key] for key in ("fingerprint", "eos_token")}
+    return fields | {"eos_id": cache.eos_id, "whole": bool(record.get("whole"))}
+
+
+def _find_identical_tokenizer(data: TextConfig, record: dict[str, Any]) -> Tokenizer | None:
+    if not record:
+        return None
+    for path in (data.cache_dir, *([data.tokenizer] if is_local_tokenizer(data.tokenizer) else [])):
+        with suppress(OSError, RuntimeError, DataError):  # the missing cache is the error to report
+            if compute_file_fingerprint(path, expected=record["fingerprint"]) == record["fingerprint"]:
+                return read_tokenizer(Path(path).expanduser(), eos_token=record["eos_token"], whole=record["whole"])
+    return None
 
 
 def serialize_tokenizer(tokenizer: Tokenizer) -> dict[str, bytes]:
