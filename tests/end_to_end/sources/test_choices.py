@@ -1,0 +1,75 @@
+"""A source neither replaces the user's choices nor runs code, and is neither moved nor continued misleadingly."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import hydra
+import pytest
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.config.composition.hydra_files import get_version_base_kwargs
+from llama_c4.config.errors import ConfigError
+from tests.config.composition.test_dict_config import compose_plain
+from tests.end_to_end.sources.conftest import EPOCH_1, KEEP_EPOCHS, PARENT, fit
+
+pytestmark = pytest.mark.slow
+
+BRANCH, INIT = f"training.branch_from={EPOCH_1}", f"training.init_from={EPOCH_1}"
+
+
+def test_recorded_origin_never_runs_code(base: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(Path.cwd())
+    Path("planted.py").write_text("open('imported', 'w').close()")
+    fit(*base, *KEEP_EPOCHS)
+    command = [*base, INIT, "run.name=child"]
+    file = fit(*command, stop_at=0) / "origin.json"
+    expected, origin = compose_config(command), json.loads(file.read_text())
+    shutil.rmtree(PARENT)
+    model = {"name": "custom", "class_path": "planted.Model", "init_args": {}, "vocab_size": 64, "context_length": 16}
+    model |= {"num_parameters": 1, "num_embedding_parameters": 0}
+    for recipe in None, origin["recipe"]:
+        file.write_text(json.dumps(origin | {"recipe": recipe, "config": origin["config"] | {"model": model}}))
+        with pytest.raises(ConfigError, match=r"model\._target_=planted\.Model.* never runs code"):
+            compose_config([INIT, "run.name=child"])
+    file.write_text(json.dumps(origin | {"tokenizer": {"name": "custom", "class_path": "planted.Corpus"}}))
+    assert compose_config([INIT, "run.name=child"]).data.name == "c4"
+    assert compose_config(command) == expected and not Path("imported").exists()
+
+
+def test_dict_config_keeps_the_users_values(base: list[str], caplog: pytest.LogCaptureFixture) -> None:
+    fit(*base, "lr_schedule=linear", "optim.weight_decay=0.5", "runtime.seed=1", *KEEP_EPOCHS)
+    for overrides in (
+        f"{BRANCH} optim.weight_decay=0.0 optim.beta2=0.95 optim.grad_clip=null",  # values of other built-in files
+        f"{BRANCH} lr_schedule=wsd",
+        f"{INIT} model.context_length=256",
+        f"{INIT} data=files data.files=texts",
+        f"{INIT} optim=custom optim._target_=torch.optim.SGD",
+    ):
+        assert convert_dict_config(compose_plain(overrides)) == compose_config(overrides.split())
+
+    defaults = [BRANCH, "lr_schedule=cosine", "runtime.seed=42", "optim.weight_decay=0.1"]
+    caplog.clear()
+    assert convert_dict_config(compose_plain(" ".join(defaults))) == compose_config([BRANCH])
+    for change in "lr_schedule.name: cosine → linear", "runtime.seed: 42 → 1", "optim.weight_decay: 0.1 → 0.5":
+        assert change in caplog.text
+
+    Path("app.yaml").write_text(
+        "defaults: [train, _self_]\nhydra: {searchpath: ['pkg://llama_c4.conf']}\noptim: {weight_decay: 0.1}"
+    )
+    with hydra.initialize_config_dir(str(Path.cwd()), **get_version_base_kwargs()):
+        config = hydra.compose("app", defaults[:-1], return_hydra_config=True)
+    assert convert_dict_config(config) == compose_config(defaults)
+
+
+def test_source_inside_the_new_run_folder_is_rejected(base: list[str]) -> None:
+    fit(*base, *KEEP_EPOCHS)
+    Path("outputs/host").mkdir()
+    Path("outputs/host/link").symlink_to(Path(EPOCH_1).absolute())
+    shutil.copytree(EPOCH_1, "outputs/host/copy")
+    for name in "link", "copy":
+        with pytest.raises(ConfigError, match="the source is inside the new run's folder, outputs/host"):
+            compose_config([*base, f"training.init_from=outputs/host/{name}", "run.name=host"])
