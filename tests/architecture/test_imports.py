@@ -23,8 +23,8 @@ ADAPTERS = {
     "tokenizers": {
         "data/tokenization/detokenize.py",
         "data/tokenization/document_encoder.py",
+        "data/tokenization/prompt_encoder.py",
         "data/tokenization/tokenizer.py",
-        "tasks/harness_model.py",
     },
     "lm_eval": {f"tasks/{name}.py" for name in ("catalog", "harness_model", "items", "suite")},
     "matplotlib": {f"report/plotting/{name}.py" for name in ("render", "fonts", "legend", "axes")},
