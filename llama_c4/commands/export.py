@@ -117,7 +117,7 @@ def _export_weights(
         from llama_c4.config.schema import LlamaConfig, MarkovConfig
         from llama_c4.config.workers import check_model_selection
         from llama_c4.run.inference import read_model
-        from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
+        from llama_c4.run.model_tokenizer import find_tokenizer, read_tokenizer_record, serialize_tokenizer
         from llama_c4.run.pretrained import PretrainedWeights, find_conventions, has_only_weights
         from llama_c4.runtime.user_code.record import read_code_files
 
@@ -175,7 +175,9 @@ def _export_weights(
             destination,
             tokenizer_json=saved_tokenizer.data if saved_tokenizer and tokenizer is not False else None,
             eos_token=saved_tokenizer.eos_token if saved_tokenizer else None,
-            eos_id=saved_tokenizer.eos_id if saved_tokenizer else separator,
+            eos_id=saved_tokenizer.eos_id
+            if saved_tokenizer
+            else read_tokenizer_record(checkpoint).get("eos_id", separator),
             run_config=run_config,
         )
     worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if checkpoint.workers else ""
@@ -198,7 +200,7 @@ def _export_weights(
 def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bool | None) -> Tokenizer | None:
     """Find the tokenizer, which also provides the EOS id. Its absence is an error only if `include` is true."""
     from llama_c4.config.schema import MarkovConfig
-    from llama_c4.run.model_tokenizer import find_tokenizer
+    from llama_c4.run.model_tokenizer import find_tokenizer, read_tokenizer_record
 
     if isinstance(config.data, MarkovConfig):
         return None
@@ -207,7 +209,8 @@ def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bo
     except UserError as error:
         if include:
             raise
-        logger.warning(f"exporting without the tokenizer, so config.json may lack eos_token_id: {error}")
+        consequence = "" if read_tokenizer_record(weights) else ", so config.json may lack eos_token_id"
+        logger.warning(f"exporting without the tokenizer{consequence}: {error}")
         return None
     if tokenizer.is_whole is False and include is not False:  # its added tokens were not used
         logger.info(

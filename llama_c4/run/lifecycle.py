@@ -38,6 +38,7 @@ from llama_c4.run.build import (
 from llama_c4.run.extensions import CALLBACKS_COMPONENT, build_callback_runner
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
+from llama_c4.run.model_tokenizer import describe_tokenizer
 from llama_c4.run.optimizer_checks import describe_optimizer
 from llama_c4.run.probes import SharedContext, Trainable, build_probes
 from llama_c4.run.samples import write_samples
@@ -305,6 +306,7 @@ class Run:
                 "run_id": self.folder.run_id,
                 "recipe_identity": self._header.recipe_identity,
                 "cache_identity": self.cache.identity,
+                "tokenizer": describe_tokenizer(self.cache),
                 "parameters": num_parameters(self.config.model),
                 "non_embedding_parameters": num_non_embedding_parameters(self.config.model),
             }

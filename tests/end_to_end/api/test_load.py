@@ -132,6 +132,8 @@ def test_run_loads_from_another_directory_and_with_a_moved_cache(
     written = run.generate(tokens=5)
     assert load(home / "outputs" / "micro").generate(tokens=5) == written  # uses the run's original directory
     shutil.copytree(home / "outputs" / "micro", "copied")
+    assert load("copied").generate(tokens=5) == written  # uses the file in data.tokenizer
+    Path("copied/environment.json").unlink()  # it holds the fingerprint that verifies that file
     with pytest.raises(DataError, match=r"data\.cache_dir=cache: no token cache"):
         load("copied").generate()
     assert load("copied", cache_dir=home / "cache").generate(tokens=5) == written

@@ -97,7 +97,36 @@ def test_a_moved_cache_is_still_the_own_validation(command: Any) -> None:
     assert "of moved, the training cache" in command("evaluate", "outputs/a", "data.cache_dir=moved")
     run = read_run(Path("outputs/a"))
     assert run.evaluations[0]["loss"] == run.final_loss and not Path("outputs/a/other_caches").exists()
+
+
+def test_an_identical_tokenizer_replaces_the_training_cache(command: Any) -> None:
+    loss = parse_loss(command("evaluate", "outputs/a", "data.cache_dir=test"))
+    run = llama_c4.load("outputs/a", device="cpu")
+    sample, eos_id = run.generate("a", tokens=4), run.tokenizer.eos_id
+    shutil.rmtree("cache-a")
+    assert parse_loss(command("evaluate", "outputs/a", "data.cache_dir=test")) == loss
+    assert not Path("outputs/a/evaluations.jsonl").exists()
+    assert llama_c4.load("outputs/a", device="cpu", cache_dir="test").generate("a", tokens=4) == sample
+    command("generate", "outputs/a", "a", "data.cache_dir=test", "--tokens", "4")
+    command("export", "outputs/a", "--to", "hf")
+    assert json.loads(Path("hf/config.json").read_text())["eos_token_id"] == eos_id
+
+    prepare("retrained", *MODEL, "data.files=b.jsonl.gz")
+    assert "cache-a no longer holds" in command("evaluate", "outputs/a", "data.cache_dir=retrained", code=2)
+    assert "was trained on token cache" in command("generate", "outputs/a", "a", "data.cache_dir=retrained", code=2)
+    environment = json.loads(Path("outputs/a/environment.json").read_text())
+    del environment["tokenizer"]  # as in a run of an older version
+    Path("outputs/a/environment.json").write_text(json.dumps(environment))
     assert "cache-a no longer holds" in command("evaluate", "outputs/a", "data.cache_dir=test", code=2)
+
+
+def test_a_local_tokenizer_file_replaces_the_training_cache_until_it_changes(command: Any) -> None:
+    expected = command("generate", "outputs/b", "a", "--tokens", "4")
+    shutil.rmtree("cache-b")
+    assert command("generate", "outputs/b", "a", "--tokens", "4") == expected
+    with Path("cache-a/tokenizer.json").open("a") as file:
+        file.write(" ")
+    assert "cache-b" in command("generate", "outputs/b", "a", code=2)
 
 
 def test_another_context_length_keeps_the_validation_sums(command: Any) -> None:

@@ -91,6 +91,7 @@ def test_an_export_loads_after_save_pretrained_and_follows_its_config_json(
     assert main(["evaluate", str(run_dir / "tuned")]) == 0
 
     Path("cache").rename("moved")
+    Path("corpus").rename("moved-corpus")  # it holds another copy of the tokenizer
     capsys.readouterr()
     assert main(["export", str(run_dir), "--to", "late"]) == 0
     assert "without the tokenizer" in capsys.readouterr().err

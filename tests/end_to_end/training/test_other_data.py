@@ -58,6 +58,8 @@ def test_replaced_cache_is_rejected_and_the_suggested_command_restores_it(
     assert ("source.chain_seed: 7" in stderr) == is_chain
     assert not (run / "evaluations.jsonl").exists()
     if not is_chain:
+        assert main(["export", str(run), "--to", str(tmp_path / "same-tokenizer"), "--tokenizer"]) == 0
+        (run / "environment.json").unlink()  # without its fingerprint, the tokenizer cannot be verified
         to = tmp_path / "hf"
         assert_rejected(
             main(["export", str(run), "--to", str(to), "--tokenizer"]), capsys, trained_on[:16], replacement[:16]
