@@ -37,6 +37,7 @@ from llama_c4.checkpoint.paths import (
     CONFIG_FILE,
     RECOVERY_FOLDER,
     STATUS_FILE,
+    TRUNK_FILE,
     is_hydra_output,
     list_checkpoints,
 )
@@ -365,7 +366,15 @@ def _format_branch_hint(path: Path, differences: Sequence[str]) -> str:
         entry.startswith(("model.", "training.source_digest")) for entry in differences
     ):
         return ""
-    return f". To continue from its checkpoint with these settings, start a new run with training.branch_from={path}"
+    advice = f"with these settings, start a new run with training.branch_from={path}"
+    if not any(entry.startswith(("lr_schedule.", *BUDGET_KEYS)) for entry in differences):
+        return f". To continue from its checkpoint {advice}"
+    if (path / TRUNK_FILE).is_file():
+        return f". To continue from before its learning-rate decay {advice}/{TRUNK_FILE}"
+    return (
+        f". To continue from its checkpoint {advice} (if its learning rate has decayed, that may raise it again, "
+        "unless you name a checkpoint from before the decay)"
+    )
 
 
 def _describe_finished_run(path: Path) -> str:

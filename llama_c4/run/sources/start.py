@@ -34,6 +34,7 @@ from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.pretrained import find_conventions
 from llama_c4.run.probes import Trainable
+from llama_c4.run.sources.lr_jump import describe_lr_jump
 from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
@@ -100,6 +101,7 @@ class Start:
         if not self._has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
             yield f"the data order differs from the parent's; its first {origin.targets} targets are skipped"
         if any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
+            yield from describe_lr_jump(self.config, self.inputs.plan, self.source)
             decay_start = max_tokens_for_extension(
                 self.config.lr_schedule,
                 batch_tokens=self.config.training.batch_tokens,

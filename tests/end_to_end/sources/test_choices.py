@@ -12,7 +12,7 @@ import pytest
 from llama_c4.config.compose import compose_config
 from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from tests.config.composition.test_dict_config import compose_plain
 from tests.end_to_end.sources.conftest import EPOCH_1, KEEP_EPOCHS, PARENT, fit
 
@@ -73,3 +73,22 @@ def test_source_inside_the_new_run_folder_is_rejected(base: list[str]) -> None:
     for name in "link", "copy":
         with pytest.raises(ConfigError, match="the source is inside the new run's folder, outputs/host"):
             compose_config([*base, f"training.init_from=outputs/host/{name}", "run.name=host"])
+
+
+def test_branch_after_the_decay_warns_and_names_the_trunk(base: list[str]) -> None:
+    wsd = [*base, "lr_schedule=wsd", "lr_schedule.decay_fraction=0.5", "training.share_trunk=true", *KEEP_EPOCHS]
+    longer, trunk = "training.total_tokens=4480", PARENT / "trunk.pt"
+    fit(*wsd)
+
+    def read_log(source: object, *overrides: str) -> str:
+        return (fit(f"training.branch_from={source}", *overrides, stop_at=0) / "run.log").read_text()
+
+    log = read_log(PARENT, longer)
+    assert "has already decayed, so it jumps from 0 to" in log and f"training.branch_from={trunk.resolve()}" in log
+    assert "jumps" not in read_log(trunk, longer) + read_log(PARENT / "checkpoints/epoch-0003", "optim.lr=0.5")
+    with pytest.raises(CheckpointError, match=f"training.branch_from={trunk}"):
+        fit(*wsd, longer)
+    trunk.unlink()
+    assert "use an epoch checkpoint" in read_log(PARENT, longer, "run.name=other")
+    with pytest.raises(CheckpointError, match="a checkpoint from before the decay"):
+        fit(*wsd, longer)
