@@ -79,6 +79,7 @@ class ModelDescription:
     Attributes:
         settings: The `model.*` settings without their prefix, except for `context_length`.
         max_context_length: The longest supported sequence: `max_position_embeddings`, or a shorter sliding window.
+        sliding_window: The attention window in tokens, or None.
         bos_id: The token that starts a text, or None.
         eos_ids: The tokens that end a text.
         attention_dropout: The dropout probability in training. It has no effect on evaluation.
@@ -86,6 +87,7 @@ class ModelDescription:
 
     settings: Mapping[str, Any]
     max_context_length: int
+    sliding_window: int | None
     bos_id: int | None
     eos_ids: tuple[int, ...]
     attention_dropout: float
@@ -181,9 +183,11 @@ def translate_config(fields: Mapping[str, Any], generation: Mapping[str, Any], *
         reader.reject("bos_token_id", "expected a single token id")
     eos_ids = reader.read_token_ids("eos_token_id", vocab_size)
     eos_ids += _FieldReader(generation, errors, "generation_config.json: ").read_token_ids("eos_token_id", vocab_size)
+    window = _read_window(reader)
     description = ModelDescription(
         settings=settings,
-        max_context_length=min(max_positions, _read_window(reader) or max_positions),
+        max_context_length=min(max_positions, window or max_positions),
+        sliding_window=window,
         bos_id=bos_ids[0] if bos_ids else None,
         eos_ids=tuple(dict.fromkeys(eos_ids)),
         attention_dropout=reader.read_number("attention_dropout") if values["attention_dropout"] else 0.0,

@@ -32,7 +32,7 @@ from llama_c4.optim.group_lrs import LR_FACTOR
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.model_tokenizer import find_tokenizer
-from llama_c4.run.pretrained import find_conventions
+from llama_c4.run.pretrained import PretrainedWeights, find_conventions
 from llama_c4.run.probes import Trainable
 from llama_c4.run.sources.lr_jump import describe_lr_jump
 from llama_c4.run.sources.read import Source, read_source
@@ -151,6 +151,12 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
         )
     location = replace(cast("Any", config.run), output_dir=str(run_dir.parent), name=run_dir.name or None)
     check_source_fits(replace(cast("Any", config), run=location), source.origin, source.config)
+    window = source.weights.pretrained.sliding_window if isinstance(source.weights, PretrainedWeights) else None
+    if window is not None and config.model.context_length > window:
+        raise ConfigError(
+            f"model.context_length={config.model.context_length}: {subject} has sliding_window={window}, but training "
+            f"uses full attention. Use at most {window}, or set sliding_window to null in a local copy."
+        )
     start = Start(config, inputs, source)
     if not start._has_same_cache():
         _check_tokenizer(config, source, inputs.cache, subject)

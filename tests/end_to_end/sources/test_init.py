@@ -164,6 +164,15 @@ def test_unusable_model_is_rejected(folder: Path) -> None:  # noqa: F811
     assert not Path("outputs").exists()
 
 
+def test_context_may_not_exceed_a_sliding_window(folder: Path) -> None:  # noqa: F811
+    edit_json(folder / "config.json", sliding_window=4)
+    command = [f"training.init_from={folder}", *corpus_overrides("corpus"), *TINY_RUN, "model.context_length=8"]
+    llama_c4.prepare(compose_config(command))
+    with pytest.raises(ConfigError, match=r"model\.context_length=8: .*sliding_window=4"):
+        fit(*command, "run.name=long")
+    assert not Path("outputs/long").exists()
+
+
 def test_config_of_a_hydra_application_inherits_too(base: list[str]) -> None:
     fit(*base, "lr_schedule=constant", "optim=sgd", *KEEP_EPOCHS)
     for overrides in [INIT], [f"training.branch_from={EPOCH_1}", "optim.lr=0.123"]:
