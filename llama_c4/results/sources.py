@@ -38,12 +38,13 @@ def get_seeds(settings: Mapping[str, Any]) -> Hashable:
 
 def get_trunk_seeds(run: RunSummary) -> Hashable | None:
     """Return the seeds of the run at the root of a branch's ancestry, or None if the run is not a branch."""
-    origin = run.origin
+    origin: Origin | None = run.origin
     seeds: Hashable | None = None
     if origin is None and run.other_settings.get(_BRANCH_KEY):  # the checkpoint is all that is known of the trunk
         return str(run.other_settings.get(_DIGEST_KEY))[:_LABEL_DIGITS]
     while origin is not None and origin.kind == "branch":
-        origin, seeds = origin.origin, get_seeds(origin.recipe or {})
+        seeds = get_seeds(origin.recipe or {})
+        origin = origin.origin
     return seeds
 
 
