@@ -11,12 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
-
+from llama_c4.checkpoint.json_records import read_optional_record
 from llama_c4.checkpoint.paths import TOKENIZER_FILE
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.pretrained.source import GENERATION_CONFIG, PretrainedModel
-from llama_c4.runtime.atomic_io import format_strict_json, read_json
+from llama_c4.runtime.atomic_io import format_strict_json
 
 CONVENTIONS_FILE = "conventions.json"
 TOKENIZER_FILES = (TOKENIZER_FILE, "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
@@ -94,11 +93,4 @@ def read_conventions(folder: Path) -> Conventions | None:
     Raises:
         CheckpointError: The file is unreadable or corrupt.
     """
-    if not (path := folder / CONVENTIONS_FILE).is_file():
-        return None
-    try:
-        return TypeAdapter(Conventions).validate_python(read_json(path))
-    except ValidationError as error:
-        first = error.errors()[0]
-        key = ".".join(map(str, first["loc"])) or "content"
-        raise CheckpointError(f"{path}: invalid {key} ({first['msg']}). Restore the original file.") from error
+    return read_optional_record(folder / CONVENTIONS_FILE, Conventions)

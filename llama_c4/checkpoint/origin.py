@@ -9,11 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import TypeAdapter, ValidationError
-
+from llama_c4.checkpoint.json_records import read_optional_record
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import TrainingConfig
-from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.runtime.atomic_io import write_json
 
 ORIGIN_FILE = "origin.json"
 
@@ -69,15 +68,7 @@ def read_origin(folder: Path) -> Origin | None:
     Raises:
         CheckpointError: The file is unreadable or corrupt.
     """
-    path = folder / ORIGIN_FILE
-    if not path.is_file():
-        return None
-    try:
-        return TypeAdapter(Origin).validate_python(read_json(path))
-    except ValidationError as error:
-        first = error.errors()[0]
-        key = ".".join(map(str, first["loc"])) or "content"
-        raise CheckpointError(f"{path}: invalid {key} ({first['msg']}). Restore the original file.") from error
+    return read_optional_record(folder / ORIGIN_FILE, Origin)
 
 
 def find_runs_from(output_dir: Path, kind: SourceKind, source: str) -> Iterator[tuple[Path, Origin]]:
