@@ -35,7 +35,7 @@ class PromptEncoder:
         """Encode a text without adding any token. Raises DataError if it cannot be encoded."""
         try:
             return list(self._library.encode(text, add_special_tokens=False).ids)
-        except Exception as error:
+        except Exception as error:  # the library raises no specific type
             raise DataError(f"{text[:80]!r} is not valid text ({error}). Enter it in UTF-8.") from None
 
     def add_prefix(self, ids: list[int]) -> list[int]:
