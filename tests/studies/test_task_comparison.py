@@ -152,3 +152,11 @@ def test_report_command_includes_the_tasks(runs, tmp_path):
     add_result(runs[0], DIFFICULTY)
     assert main(["report", str(runs[0]), "--out", str(tmp_path / "report.html")]) == 0
     assert "<h2>Downstream tasks</h2>" in (tmp_path / "report.html").read_text()
+
+
+def test_equal_scores_across_seeds_give_no_seed_interval(tmp_path, compare):
+    for lr in (0.004, 0.002):
+        for seed in (1, 2, 3):
+            add_result(write_run(tmp_path, f"lr{lr}-s{seed}", lr=lr, seed=seed), DIFFICULTY + seed)
+    (entry,) = compare(tmp_path, "--tasks", "--json")["differences"]
+    assert (entry["seeds"], entry["seed_interval"], entry["result"]) == ([3, 3], None, "inconclusive")

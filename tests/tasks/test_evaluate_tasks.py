@@ -61,7 +61,8 @@ def test_nan_model_is_an_error_and_stores_nothing(harness, trained, workspace, t
     for task in ("pairs", "pages", "writing"):
         file = str(workspace / "tasks" / f"{task}.yaml")
         assert main(["evaluate", str(model), "--tasks", file, "--output_path", str(tmp_path / "out")]) == 1
-        assert "not finite" in capsys.readouterr().err
+        message = capsys.readouterr().err
+        assert "not finite" in message and str(model) in message
     assert not (tmp_path / "out").exists()
     with pytest.raises(DivergedError):
         run_harness(harness, llama_c4.load_harness_model(model), workspace / "tasks", ["pairs"])
@@ -76,6 +77,15 @@ def test_equal_weights_with_other_settings_keep_separate_results(evaluate, train
         (model / "config.json").write_text(json.dumps(config | {"rms_norm_eps": eps}))
         evaluate(model, "quiz", "--output_path", str(tmp_path / "out"))
     assert len(list((tmp_path / "out").glob("*.json"))) == 2
+
+
+@slow
+def test_cache_without_effect_is_rejected(harness, trained, workspace, tmp_path, capsys):
+    model, task = tmp_path / "model", str(workspace / "tasks" / "quiz.yaml")
+    assert main(["export", str(trained), "--to", str(model)]) == 0
+    (model / "config.yaml").unlink()  # now it is like any transformers folder
+    assert main(["evaluate", str(model), "data.cache_dir=other", "--tasks", task]) == 2
+    assert "data.cache_dir=other: with --tasks" in capsys.readouterr().err
 
 
 @slow
