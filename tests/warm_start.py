@@ -9,23 +9,27 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 
 PARENT = """
-import atexit, gc, glob, json, os, signal, sys, threading, time
+import atexit, gc, glob, json, os, pickle, signal, sys, threading, time
 import torch._dynamo, torch._inductor.config
 import llama_c4.checkpoint.huggingface, llama_c4.checkpoint.rebuild_weights
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
 import llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
+from llama_c4.checkpoint.async_writer import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_defaults
@@ -37,7 +41,13 @@ for data in "markov", "c4_files":  # cache the config defaults that nearly all t
 gc.freeze()
 
 def pause_at(pattern, marker):
-    is_requested = StopRequest.requested.fget
+    is_requested, start_write = StopRequest.requested.fget, AsyncWriter.start
+
+    def write_and_wait(writer, *args):
+        # Otherwise training could pass the checkpoint that the test waits for before its file exists.
+        has_started = start_write(writer, *args)
+        writer.wait()
+        return has_started
 
     has_paused = False
 
@@ -50,7 +60,19 @@ def pause_at(pattern, marker):
                 time.sleep(0.001)
         return is_requested(stop)
 
-    StopRequest.requested = property(requested)
+    StopRequest.requested, AsyncWriter.start = property(requested), write_and_wait
+
+def call_function(call_file, result_file):
+    from llama_c4.runtime.distributed import init_distributed
+
+    with open(call_file, "rb") as file:
+        function, args = pickle.load(file)
+    ranks = init_distributed()
+    with open(result_file, "wb") as file:
+        pickle.dump(function(ranks, *args), file)
+    ranks.any(False)  # keep the connections open until every rank has finished
+    ranks.close()
+    return 0
 
 def run_command(request):
     if request["pauses_at"]:
@@ -62,6 +84,8 @@ def run_command(request):
         os.dup2(os.open(name, os.O_RDWR), number)
     sys.argv = request["argv"]
     program, *args = sys.argv
+    if program == "call":
+        return call_function(*args)
     return train_main(args) if program == "train.py" else main(args)
 
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisor of each command automatically
@@ -93,6 +117,7 @@ class WarmStart:
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="llama_c4-warm-")
         self._started: list[Started] = []
+        self._reserved_ports: list[socket.socket] = []
         self._process = subprocess.Popen(
             [sys.executable, "-c", PARENT],
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)},
@@ -110,6 +135,8 @@ class WarmStart:
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()
+        for reservation in self._reserved_ports:
+            reservation.close()
         self._folder.cleanup()
 
     def start(
@@ -118,8 +145,8 @@ class WarmStart:
         """Start `train.py ARG…` or `llama-c4 ARG…`.
 
         `pauses_at` is a path or glob pattern. Once it matches, the command pauses at its next check for a stop request,
-        until
-        it receives a signal or is resumed. A test can thus interrupt even the fastest command.
+        until it receives a signal or is resumed. A test can thus interrupt even the fastest command, always at the same
+        point: its checkpoints are written synchronously.
         """
         assert self._process.stdin is not None and self._process.stdout is not None
         folder = Path(self._folder.name) / str(len(self._started))
@@ -133,6 +160,51 @@ class WarmStart:
         self._process.stdin.flush()
         self._started.append(Started(int(self._process.stdout.readline()), folder, args))
         return self._started[-1]
+
+    def build_rank_variables(self, size: int) -> list[dict[str, str]]:
+        """Build torchrun's variables for each rank, with a port that no other test can get."""
+        # A bound socket that does not listen keeps the port from being assigned, but lets rank 0 listen on it.
+        reservation = socket.socket()
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        self._reserved_ports.append(reservation)
+        common = {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size), "MASTER_ADDR": "127.0.0.1"}
+        common["MASTER_PORT"] = str(reservation.getsockname()[1])
+        return [{"RANK": str(rank), "LOCAL_RANK": str(rank), **common} for rank in range(size)]
+
+    def start_ranks(
+        self,
+        args: Sequence[str],
+        size: int,
+        *,
+        environment: Mapping[str, str],
+        cwd: Path = ROOT,
+        pauses_at: Path | None = None,
+    ) -> list[Started]:
+        """Start a command on `size` ranks, as torchrun would. Only rank 0 pauses."""
+        return [
+            self.start(args, cwd=cwd, environment={**environment, **variables}, pauses_at=None if rank else pauses_at)
+            for rank, variables in enumerate(self.build_rank_variables(size))
+        ]
+
+    def call_on_ranks(self, size: int, function: Callable[..., Any], *args: Any) -> list[Any]:
+        """Call a module-level `function(ranks, *args)` in a new process group, and return each rank's result."""
+        folder = Path(tempfile.mkdtemp(dir=self._folder.name))
+        (folder / "call").write_bytes(pickle.dumps((function, args)))
+        processes = [
+            self.start(
+                ["call", str(folder / "call"), str(folder / str(rank))],
+                cwd=ROOT,
+                environment={**os.environ, "OMP_NUM_THREADS": "1", **variables},
+            )
+            for rank, variables in enumerate(self.build_rank_variables(size))
+        ]
+        while None in (codes := [process.poll() for process in processes]) and not any(codes):
+            time.sleep(0.002)
+        for process in processes:
+            process.send_signal(signal.SIGKILL)  # waiting for a rank that failed
+        assert codes == [0] * size, "\n".join(f"rank {rank}: {p.output()[1]}" for rank, p in enumerate(processes))
+        return [pickle.loads((folder / str(rank)).read_bytes()) for rank in range(size)]
 
 
 class Started:
