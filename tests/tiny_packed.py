@@ -15,6 +15,7 @@ from llama_c4.model.llama import Llama, build_model
 from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.topology.graphs import build_topology
+from llama_c4.topology.outer_step import MixingSchedule
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Update
 from tests.tiny_llama import llama_config
@@ -53,6 +54,7 @@ def packed_engine(
     kernel: str = "plain",
     gamma: Callable[[int], float] = lambda update: 1.0,
     local_batch: int = 2,
+    num_updates: int | None = None,
     kind: Callable[..., PackedEngine] = PackedEngine,
     **runtime: Any,
 ) -> PackedEngine:
@@ -77,6 +79,8 @@ def packed_engine(
             attention="reference",
             loss="plain",
         ),
+        schedule=MixingSchedule(topology.local_steps, num_updates),
+        outer=topology.outer,
     )
 
 

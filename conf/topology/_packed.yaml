@@ -5,3 +5,5 @@ streams: split
 adaptive_consensus: null
 matching_seed: null
 matrix_file: null
+local_steps: 1
+outer: null

@@ -126,10 +126,15 @@ def _format_topology(topology: TopologyConfig) -> str:
     """Format the topology for a run name; empty for a single model."""
     if not isinstance(topology, PackedConfig):
         return ""
+    rounds = f"-h{topology.local_steps}" if topology.local_steps > 1 else ""
+    if topology.outer is not None:
+        rounds += f"-olr{_format_number(topology.outer.lr)}-om{_format_number(topology.outer.momentum)}"
     if topology.name == "identity":
-        return f"packed{topology.num_workers}-identity-{topology.streams}-"
+        return f"packed{topology.num_workers}-identity-{topology.streams}{rounds}-"
     adaptive = "-ac" if topology.adaptive_consensus is not None else ""
-    return f"packed{topology.num_workers}-{topology.scheme}-{topology.name}{adaptive}-"
+    is_diloco = topology.name == "complete" and topology.outer is not None
+    method = "diloco" if is_diloco else f"{topology.scheme}-{topology.name}"
+    return f"packed{topology.num_workers}-{method}{rounds}{adaptive}-"
 
 
 def run_folder(config: RunConfig) -> Path:

@@ -819,6 +819,16 @@ class AdaptiveConsensusConfig:
 
 
 @frozen
+class OuterConfig:
+    """Outer optimizer: SGD with Nesterov momentum on the change of the parameters over a round of local steps."""
+
+    lr: float = recipe(gt=0)
+    """Outer learning rate: the factor on a worker's parameter change over a round. It is constant."""
+    momentum: float = recipe(ge=0, lt=1)
+    """Outer Nesterov momentum. 0 disables it."""
+
+
+@frozen
 class PackedConfig:
     """Simulated decentralized training: N workers in one process, each with its own optimizer, mixed by gossip."""
 
@@ -855,6 +865,14 @@ class PackedConfig:
     matrix_file: str | None = recipe(min_length=1)
     """JSON file with the [N, N] mixing matrix, or a list of matrices to cycle through, for topology.name=matrix. null
     for other topologies.
+    """
+    local_steps: int = recipe(gt=0, before=1, default=1)
+    """Number of updates (H) in a round of local steps. Workers mix at the end of each round, and after the run's last
+    update. Values above 1 require topology.scheme=atc.
+    """
+    outer: OuterConfig | None = recipe(before=None, default=None)
+    """Outer optimizer, applied at the end of each round; with topology.name=complete this is DiLoCo. Requires
+    topology.scheme=atc. null mixes the parameters as they are.
     """
 
 

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.metrics.records import Record
+from llama_c4.runtime.communication import Communication
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,6 +35,8 @@ class StepOutcome:
     """Computes additional fields of a training record. Must be called before the next update."""
     diverged: Mapping[int, str] = field(default_factory=dict)
     """Maps each worker that diverged in this update, and is now frozen, to the reason."""
+    communication: Communication | None = None
+    """Bytes sent and time spent waiting; None if the run has neither workers that mix nor several ranks."""
 
 
 @dataclass(frozen=True, kw_only=True)

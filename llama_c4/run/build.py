@@ -57,6 +57,7 @@ from llama_c4.runtime.environment_record import describe_hardware
 from llama_c4.runtime.hardware.mkl import restore_kernels
 from llama_c4.topology.adaptive_consensus import AdaptiveConsensus
 from llama_c4.topology.graphs import build_topology
+from llama_c4.topology.outer_step import MixingSchedule
 from llama_c4.trainer.cuda_graphs import GraphedFullBatchEngine, GraphedPackedEngine, GraphedSyncEngine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
@@ -347,6 +348,8 @@ def build_packed_engine(
         grad_clips=broadcast_to_workers(config.optim.grad_clip, packed.num_workers),
         micro_batch_shape=(packed.num_workers, config.training.micro_batch_size, config.model.context_length),
         snapshot=lambda: build_packed_model(config, runtime, workers=None),
+        schedule=MixingSchedule(packed.local_steps, plan.num_updates),
+        outer=packed.outer,
     )
 
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from llama_c4.data.batch import Batch
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.window import StepOutcome
+from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.training_plan import Progress, Update
@@ -151,6 +152,7 @@ class AccumulatingEngine:
     Attributes:
         divergence_check: Checks the loss and gradient norm of every update.
         observer: Optional hooks. Set it before the first update.
+        communication: Counts bytes sent and waiting time; None if the engine does not communicate.
         sums: The accumulation state of the current update, such as gradients, the loss sum and counters. After a CUDA
             graph replay, the replay's result is assigned to it.
     """
@@ -158,6 +160,7 @@ class AccumulatingEngine:
     _runtime: Runtime
     divergence_check: DivergenceCheck
     observer: UpdateObserver | None = None
+    communication: CommunicationCounter | None = None
     sums: Any
 
     @property
@@ -195,7 +198,13 @@ class AccumulatingEngine:
 
     def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
         """Package the metrics of an update for logging."""
-        return StepOutcome(loss=loss, grad_norm=norm, clipped=clipped, check=self.divergence_check.raise_if_diverged)
+        return StepOutcome(
+            loss=loss,
+            grad_norm=norm,
+            clipped=clipped,
+            check=self.divergence_check.raise_if_diverged,
+            communication=self.communication.finish_update() if self.communication else None,
+        )
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the parameter groups of all optimizers."""

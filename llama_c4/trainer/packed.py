@@ -8,6 +8,8 @@ mixing matrix W, an update is
     awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step with the gradient computed before mixing
     atc   x_i ← Σ_j W_ij [(1 - ηλ) x_j - η u_j]      step, then mix
 
+With local steps, the workers mix only in the last update of each round; see `topology.outer_step`.
+
 Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass. No
 worker's loss depends on another worker's parameters, so row i of the gradient of the summed losses is worker i's
 gradient. One worker already saturates a CPU, so workers run sequentially there, and only one worker's activations are
@@ -32,6 +34,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
+from llama_c4.config.schema import OuterConfig
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.arena import Arena, ArenaLayout
 from llama_c4.model.compiled import compile_loss
@@ -39,10 +42,14 @@ from llama_c4.model.llama import Llama
 from llama_c4.optim.clipping import compute_clip_scale, compute_worker_gradient_norms, was_clipped
 from llama_c4.optim.lr_schedule import WorkerLrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
+from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.topology.gossip_mixing import consensus_distance, mix_
 from llama_c4.topology.graphs import Topology, compute_matrices_digest
+from llama_c4.topology.outer_step import EVERY_UPDATE, MixingSchedule, OuterOptimizer
+from llama_c4.topology.rounds import Round
+from llama_c4.topology.traffic import count_bytes_sent
 from llama_c4.trainer.checks import check_tensors, format_divergence_error
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.trainer.engine import AccumulatingEngine, Record, StepOutcome
@@ -53,6 +60,8 @@ MAX_GRAPHED_ROUNDS = 8
 
 This covers exponential topologies of up to 256 workers.
 """
+LOCAL_STEP_KEY = -1
+"""Key of the CUDA graph for updates that do not mix."""
 
 
 class PackedEngine(AccumulatingEngine):
@@ -61,6 +70,7 @@ class PackedEngine(AccumulatingEngine):
     Attributes:
         arena: Parameters and gradients of all workers.
         optimizers: The workers' local optimizers.
+        outer: The outer optimizer, if any.
         diverged: Indices of the workers that diverged and are frozen.
         loss_sums: Each worker's loss sum in the current update, float64 [N].
         target_counts: Each worker's number of non-ignored tokens in the current update, float64 [N].
@@ -82,6 +92,8 @@ class PackedEngine(AccumulatingEngine):
         grad_clips: Sequence[float | None],
         micro_batch_shape: tuple[int, int, int],
         snapshot: Callable[[], Llama],
+        schedule: MixingSchedule = EVERY_UPDATE,
+        outer: OuterConfig | None = None,
     ) -> None:
         """Set up the engine.
 
@@ -93,10 +105,15 @@ class PackedEngine(AccumulatingEngine):
             grad_clips: Maximum gradient norm of each worker; None disables clipping.
             micro_batch_shape: [N, B, T] of a full micro-batch. With torch.compile, only this shape is compiled.
             snapshot: Builds a single-worker model for evaluation. Called once, on first use.
+            schedule: Selects the updates in which the workers mix.
+            outer: Settings of the outer optimizer, which starts at the arena's current parameters. Requires atc.
         """
         self.arena, self.optimizers, self.diverged = arena, optimizers, set[int]()
         self._runtime, self._topology, self._gamma, self._scheme = runtime, topology, gamma, scheme
-        self._is_mixing = is_mixing
+        self._is_mixing, self._schedule = is_mixing, schedule
+        self.outer = None if outer is None else OuterOptimizer(outer, arena.parameters)
+        self.communication = CommunicationCounter(runtime.device) if is_mixing else None
+        self._model_bytes = sum(p.size for p in arena.layout.slices.values()) * arena.parameters.element_size()
         self._lrs, self.divergence_check = lrs, DivergenceCheck(runtime, optimizers.first_optimizer)
         max_norms = [math.inf if clip is None else clip for clip in grad_clips]
         self._max_norms = torch.tensor(max_norms, dtype=torch.float64, device=runtime.device)
@@ -155,7 +172,18 @@ class PackedEngine(AccumulatingEngine):
             and cycle <= MAX_GRAPHED_ROUNDS
             and super().graph_key(update) is not None
         )
-        return self._topology.phase(update.index) if is_capturable else None
+        if not is_capturable:
+            return None
+        return self._get_phase(update) if self._schedule.ends_round(update.index) else LOCAL_STEP_KEY
+
+    def _get_phase(self, update: Update) -> int:
+        return self._topology.phase(self._schedule.round_index(update.index))
+
+    def _get_mixing(self, update: Update) -> Round | None:
+        """Return the update's mixing matrix W, or None for a local step."""
+        if not self._schedule.ends_round(update.index):
+            return None
+        return self._topology.round(self._schedule.round_index(update.index))
 
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
         """Average each worker's gradient, check for divergence, clip, mix and step, and clear the gradients.
@@ -176,11 +204,15 @@ class PackedEngine(AccumulatingEngine):
         scales = compute_clip_scale(norm, self._max_norms) / self.target_counts
         # After a divergence whose check is deferred, optimizer steps are skipped but mixing continues. That is safe,
         # because any later access to the weights raises the divergence error.
-        mixing = self._topology.round(update.index)  # this update's mixing matrix W
-        if self._scheme == "awc":
+        mixing = self._get_mixing(update)
+        if mixing is not None and self._scheme == "awc":
             mix_(self.arena.parameters, mixing, gamma)
         self.optimizers.step(lrs, scales, frozen=self.diverged, skip=self.divergence_check.skip)
-        if self._scheme == "atc":
+        if mixing is not None and self.outer is not None:
+            for worker in self.diverged:  # without a change or momentum, the outer step leaves a row as it is
+                self.outer.restart(self.arena.parameters, worker)
+            self.outer.step_(self.arena.parameters, lambda rows: mix_(rows, mixing, gamma))
+        elif mixing is not None and self._scheme == "atc":
             mix_(self.arena.parameters, mixing, gamma)
         self.clear()
         clipped = was_clipped(norm, self._max_norms)
@@ -220,11 +252,14 @@ class PackedEngine(AccumulatingEngine):
 
     def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
         """Add the mixing strength, the position in the topology's cycle and the consensus distance to the outcome."""
+        # Counted here, because a CUDA graph replay does not run `step`.
+        if self.communication and (round := self._get_mixing(update)) is not None and self._gamma(update.index) > 0:
+            self.communication.bytes_sent += count_bytes_sent(round, self._topology.num_workers, self._model_bytes)
 
         def details() -> Record:
             mixing = {
                 "mixing_gamma": self._gamma(update.index),
-                "topology_phase": self._topology.phase(update.index),
+                "topology_phase": self._get_phase(update),
             }
             return {
                 **(mixing if self._is_mixing else {}),
@@ -299,6 +334,7 @@ class PackedEngine(AccumulatingEngine):
             "optimizer": self.optimizers.state_dict(),
             "diverged": sorted(self.diverged),
             "accumulated": accumulated,
+            **({} if self.outer is None else {"outer": self.outer.state}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -320,8 +356,14 @@ class PackedEngine(AccumulatingEngine):
         accumulated = state["accumulated"]
         if accumulated is not None:
             check_tensors("accumulated gradient", accumulated, self._accumulators())
+        if self.outer is not None and "outer" in state:
+            check_tensors("outer optimizer", state["outer"], self.outer.state)
         self.optimizers.load_state_dict(state["optimizer"])
         self.arena.parameters.copy_(state["parameters"])
+        if self.outer is not None:
+            # A branch may add an outer optimizer, which then starts at the loaded parameters.
+            for name, tensor in self.outer.state.items():
+                tensor.copy_(state["outer"][name] if "outer" in state else state["parameters"])
         self.diverged = set(state["diverged"])
         self.divergence_check.reset()
         self.clear()

@@ -96,6 +96,8 @@ def _infer_choices(config: RunConfig) -> list[str]:
 def _infer_topology_choice(topology: TopologyConfig) -> str:
     if not isinstance(topology, PackedConfig) or topology.name == "identity":
         return topology.name
+    if topology.outer is not None:
+        return "diloco"
     if topology.adaptive_consensus is not None:
         return "adaptive_consensus"
     preset = f"packed{topology.num_workers}_{topology.scheme}"

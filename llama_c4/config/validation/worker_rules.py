@@ -103,6 +103,22 @@ def check_mixing(config: RunConfig) -> Iterator[str]:
             f"topology.adaptive_consensus={{start_frac:{adaptive.start_frac},p:{adaptive.p}}} has no effect with "
             "topology.name=identity, which never mixes. Set topology.adaptive_consensus=null or another topology.name."
         )
+    steps, outer = topology.local_steps, topology.outer
+    if topology.name == "identity" and steps > 1 and outer is None:
+        yield (
+            f"topology.local_steps={steps} has no effect with topology.name=identity, which never mixes, and "
+            "topology.outer=null. Set topology.local_steps=1 or another topology.name."
+        )
+    elif topology.scheme == "awc" and (steps > 1 or outer is not None):
+        setting = (
+            f"topology.local_steps={steps}"
+            if outer is None
+            else f"topology.outer={{lr:{outer.lr},momentum:{outer.momentum}}}"
+        )
+        yield (
+            f"{setting}: a round mixes after its last optimizer step, but topology.scheme=awc mixes before the step. "
+            "Set topology.scheme=atc."
+        )
 
 
 def check_num_workers(name: str, num_workers: int) -> str | None:
