@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from llama_c4.metrics.best_validation import BestTracker
-from llama_c4.metrics.records import Record, build_worker_fields, check_record, from_line, to_strict
+from llama_c4.metrics.communication_totals import CommunicationTotals
+from llama_c4.metrics.records import VALIDATION_KINDS, Record, build_worker_fields, check_record, from_line, to_strict
 from llama_c4.metrics.sinks import TRAINING_PHASE, Display, ExternalSink, JsonlSink, Sink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.metrics.window import StepOutcome, Window
@@ -61,6 +62,7 @@ class RunLogger:
         self._synchronize = synchronize
         self._on_best = on_best
         self._best = BestTracker()
+        self.communication = CommunicationTotals()
         self._window = Window()
         self._last_training_seconds = 0.0
         self._last_elapsed_seconds = 0.0
@@ -119,6 +121,7 @@ class RunLogger:
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Add a finished update to the window, and write a training record if one is due."""
         self._window.add(outcome, targets=update.targets)
+        self.communication.add(outcome.communication)
         for display in self._displays:
             display.advance(progress.update, update.end_targets)
         if progress.update % self._log_every == 0 or progress.update == self._num_updates:
@@ -154,6 +157,7 @@ class RunLogger:
             "training_seconds": training_seconds,
             "elapsed_seconds": elapsed_seconds,
             "peak_memory_bytes": self._memory.peak_bytes,
+            **self.communication.fetch_fields(),
             **outcome.details(),
             **build_worker_fields("loss", enumerate(window_totals.worker_losses)),
             **build_worker_fields("grad_norm", enumerate(window_totals.worker_grad_norms)),
@@ -166,6 +170,8 @@ class RunLogger:
         if not self._has_begun:
             raise RuntimeError("log_record() called before begin(): the journal has not been truncated yet")
         check_record(record)
+        if record["kind"] in VALIDATION_KINDS:
+            record = {**record, **self.communication.get_volume()}
         for sink in (*self._sinks, *self._displays):
             sink.write(record)
         self._rows = self._journal.rows
@@ -229,6 +235,7 @@ class RunLogger:
             "last_training_seconds": self._last_training_seconds,
             "last_elapsed_seconds": self._last_elapsed_seconds,
             "best": self._best.state_dict(),
+            "communication": self.communication.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -239,9 +246,11 @@ class RunLogger:
         self._last_training_seconds = state["last_training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"]
         self._best.load_state_dict(state["best"])
+        self.communication.load_state_dict(state.get("communication"))
 
     def continue_window(self, state: dict[str, Any]) -> None:
-        """Take only the unfinished logging window from another run's `state_dict`, as a branch of that run does."""
+        """Take only the unfinished logging window and the bytes sent from another run's `state_dict`, for a branch."""
+        self.communication.load_state_dict(state.get("communication"), with_time=False)
         self._window.load_state_dict(state["window"])
         self._last_training_seconds = state["last_training_seconds"] - state["clock"]["training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"] - state["clock"]["elapsed_seconds"]

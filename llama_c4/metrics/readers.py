@@ -20,7 +20,7 @@ _MAX_ERRORS_PER_FILE = 5
 _NUMERIC_FIELDS = {
     *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
     *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
-    *("num_parameters", "parameters", "non_embedding_parameters"),
+    *("num_parameters", "parameters", "non_embedding_parameters", "bytes_sent", "wait_seconds"),
 }
 
 

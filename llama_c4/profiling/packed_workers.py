@@ -113,6 +113,10 @@ def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
         )
     if topology.adaptive_consensus is not None:
         errors.append("topology.adaptive_consensus is not supported by sequential workers. Choose another topology.")
+    if topology.local_steps > 1 or topology.outer is not None:
+        errors.append(
+            "topology.local_steps and topology.outer are not supported by sequential workers. Choose another topology."
+        )
     micro_batch_size = max(1, config.training.batch_tokens // (num_workers * config.model.context_length))
     try:
         topology = dataclasses.replace(cast("Any", topology), num_workers=num_workers)

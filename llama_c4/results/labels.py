@@ -82,6 +82,8 @@ def _shorten_key(key: str) -> str:
     """Keep a key's last part before any `_target_` and, for a parameter group, auxiliary loss or callback, its name."""
     if key == SOURCE_KEY:
         return "from"
+    if key.startswith("topology.outer."):  # `lr` and `momentum` would read as the inner optimizer's
+        return key.removeprefix("topology.")
     name = "code" if key.endswith(CODE_SUFFIX) else spell_key(key).removesuffix("._target_").rpartition(".")[2]
     prefix = next((prefix for prefix in _ENTRY_PREFIXES if key.startswith(prefix)), None)
     if prefix is None or key == f"{prefix}{name}.class_path":

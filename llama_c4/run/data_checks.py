@@ -41,7 +41,7 @@ from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import needs_restart
-from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.estimate import build_run_plan, is_mid_round
 from llama_c4.run.loggers import check_loggers
 from llama_c4.runtime.torchrun_env import read_rank_info
 from llama_c4.training_plan import TrainingPlan
@@ -93,14 +93,18 @@ def is_finished(config: RunConfig, folder: Path) -> bool:
 def can_extend(saved: Path, config: RunConfig) -> bool:
     """Check whether the run whose config.yaml is at `saved` can be extended to the token budget of `config`.
 
-    The new budget must be larger, and the saved run must not have finished with a decayed learning rate.
+    The new budget must be larger, and the saved run must not have finished with a decayed learning rate or in the
+    middle of a round of local steps.
     """
     try:
         saved_config = load_config(saved, ["training.extend=true"])
     except ConfigError:
         return False
     saved_total_tokens, batch_tokens = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
-    has_decayed = (saved.parent / RESULT_FILE).exists() and saved_total_tokens != max_tokens_for_extension(
+    has_finished = (saved.parent / RESULT_FILE).exists()
+    if has_finished and is_mid_round(saved_config, build_run_plan(saved_config).num_updates):
+        return False
+    has_decayed = has_finished and saved_total_tokens != max_tokens_for_extension(
         saved_config.lr_schedule, batch_tokens=batch_tokens, total_targets=saved_total_tokens
     )
     return saved_total_tokens < build_run_plan(config).total_targets and not has_decayed

@@ -17,6 +17,7 @@ from llama_c4.config.schema import (
     CustomScheduleConfig,
     DataConfig,
     FullBatchConfig,
+    PackedConfig,
     RunConfig,
     TrainingConfig,
 )
@@ -134,6 +135,21 @@ def is_batch_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
     return data.fixed_tokens == training.batch_tokens
 
 
+def is_mid_round(config: RunConfig, num_updates: int) -> bool:
+    """Check whether this many updates are not a whole number of rounds of local steps.
+
+    A run of that length mixes after its last update, where a longer run does not.
+    """
+    return isinstance(config.topology, PackedConfig) and num_updates % config.topology.local_steps != 0
+
+
+def estimate_outer_state_bytes(config: RunConfig) -> int:
+    """Estimate the size of one worker's outer optimizer state: two copies of the parameters, if it has one."""
+    if not isinstance(config.topology, PackedConfig) or config.topology.outer is None:
+        return 0
+    return 2 * (8 if config.runtime.precision == "float64" else 4) * num_parameters(config.model)
+
+
 def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
     """Resolve `runtime.loss` to a cross-entropy implementation. `auto` chooses by device type and logits shape."""
     if isinstance(config.model, CustomModelConfig):  # the chunked loss needs the hidden states and the output head
@@ -171,15 +187,16 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
         recompute=config.runtime.recompute,
     )
     training_bytes += estimate_additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
+    training_bytes += (num_workers(config.topology) or 1) * estimate_outer_state_bytes(config)
     return max(training_bytes, estimate_validation_memory(config, device_type, batch_size=1))
 
 
 def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_size: int) -> int:
     """Estimate the peak tensor memory of a validation with this batch size, training state included."""
     precision = _assume_precision(config, device_type)
-    return estimate_additional_memory_bytes(
-        config.model, config.trainer, (), precision=precision
-    ) + estimate_evaluation_bytes(
+    state_bytes = estimate_additional_memory_bytes(config.model, config.trainer, (), precision=precision)
+    state_bytes += (num_workers(config.topology) or 1) * estimate_outer_state_bytes(config)
+    return state_bytes + estimate_evaluation_bytes(
         config.model,
         batch_size=batch_size,
         context_length=config.evaluation.context_length or config.model.context_length,

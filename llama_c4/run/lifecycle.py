@@ -440,6 +440,7 @@ class Run:
             "total_targets": self.plan.total_targets,
             "training_seconds": self.logger.training_seconds,
             "elapsed_seconds": self.logger.elapsed_seconds,
+            **self.logger.communication.fetch_fields(),
             "best": None if self.logger.best is None else to_strict(self.logger.best),
             "recipe_identity": self._header.recipe_identity,
             "cache_identity": self.cache.identity,

@@ -29,6 +29,7 @@ from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import record_run_code
 from llama_c4.run.data_checks import can_extend
+from llama_c4.run.estimate import is_mid_round
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import SharedContext, Trainable
 from llama_c4.trainer.engine import Recorder
@@ -204,7 +205,8 @@ def build_checkpointing(
 def _find_extension_error(config: RunConfig, header: CheckpointHeader, position: Position) -> str | None:
     """Return the reason why a checkpoint cannot be extended to a larger budget, or None if it can.
 
-    A checkpoint cannot be extended if any learning rate that it has already used depended on the old budget.
+    A checkpoint cannot be extended if any learning rate that it has already used depended on the old budget, or if
+    the end of that budget cut a round of local steps short.
     """
     last_extensible = max_tokens_for_extension(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
@@ -217,6 +219,11 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
         return (
             f"the learning-rate decay began after {last_extensible} targets, and the checkpoint is at {consumed}; "
             f"{hint}"
+        )
+    if consumed == header.total_targets and not position.micro_step and is_mid_round(config, position.update):
+        return (
+            f"its last update ({position.update}) is not a multiple of topology.local_steps, so the workers mixed "
+            "where a longer run would not; continue it as a new run, with training.branch_from=CHECKPOINT"
         )
     return None
 

@@ -93,14 +93,17 @@ def test_the_three_kinds_partition_the_settings() -> None:
     assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later - {"callbacks"})  # it is empty
 
 
-def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -> None:
+def test_packed_settings_are_partitioned_with_and_without_optional_sections() -> None:
     kinds = ("recipe", "machine", "observation")
-    packed, adaptive = (compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus"))
-    keys = [{key for kind in kinds for key in select_settings(config, kind)} for config in (packed, adaptive)]
-    (branch,) = (key for key in get_nullable_sections() if key.startswith("topology."))
-    assert keys[1] - keys[0] == {key for key in leaves() if key.startswith(f"{branch}.")}
+    configs = [compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus", "diloco")]
+    keys = [{key for kind in kinds for key in select_settings(config, kind)} for config in configs]
+    sections = ("topology.adaptive_consensus", "topology.outer")
+    assert {key for key in get_nullable_sections() if key.startswith("topology.")} == set(sections)
+    adaptive_keys, outer_keys = ({key for key in leaves() if key.startswith(f"{name}.")} for name in sections)
+    assert keys[1] - keys[0] == adaptive_keys
+    assert keys[2] - keys[0] == {*outer_keys, "topology.local_steps"}
     topology = {key for key in leaves() if key.startswith("topology.")}
-    assert {key for key in keys[1] if key.startswith("topology.")} == topology
+    assert {key for key in keys[1] | keys[2] if key.startswith("topology.")} == topology
 
 
 def test_schema_has_no_default_values() -> None:
@@ -110,4 +113,5 @@ def test_schema_has_no_default_values() -> None:
     counted = {"num_parameters", "num_embedding_parameters"}
     optional -= {"share_trunk", "init_from", "branch_from", "source_digest"}
     optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
+    optional -= {"local_steps", "outer"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

@@ -8,7 +8,10 @@ from typing import Any
 
 import torch
 
-TIMES = ("seconds", "targets_per_second", "elapsed_targets_per_second", "training_seconds", "elapsed_seconds")
+TIMES = (
+    *("seconds", "targets_per_second", "elapsed_targets_per_second"),
+    *("training_seconds", "elapsed_seconds", "wait_seconds"),
+)
 MEMORY = ("peak_memory_bytes",)
 
 

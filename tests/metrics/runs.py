@@ -13,6 +13,7 @@ from torch import Tensor
 from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import JsonlSink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
+from llama_c4.runtime.communication import Communication
 from llama_c4.training_plan import Progress, Update
 
 CONTEXT_LENGTH = 16
@@ -26,6 +27,7 @@ class Outcome:
     check: Callable[[], None] = lambda: None
     details: Callable[[], dict[str, Any]] = dict
     diverged: Mapping[int, str] = field(default_factory=dict)
+    communication: Communication | None = None
 
 
 def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> Outcome:

@@ -17,23 +17,26 @@ LEARNING_RATE_KEY = "optim.lr"
 DEFAULT_SETTING_KEYS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
 """The settings shown next to the final loss if the caller specifies none."""
 LOSS_UNIT = "nats per token"
+X_TITLES = {"targets": "targets consumed", "bytes_sent": "bytes sent per worker"}
 
 
 @dataclass(frozen=True)
 class Chart:
-    """A line chart over the number of tokens trained on.
+    """A line chart, by default over the number of tokens trained on.
 
     Attributes:
         unit: Label of the y-axis.
         metrics: Metrics from one kind of record. A single name that ends in a slash selects all metrics with that
             prefix.
         log: Use a logarithmic y-axis.
+        x_field: The record field on the x-axis, a key of `X_TITLES`.
     """
 
     title: str
     unit: str
     metrics: tuple[str, ...]
     log: bool = False
+    x_field: str = "targets"
 
 
 CURVES = {
@@ -66,6 +69,11 @@ CURVES = {
     "Packed workers": (
         Chart("Consensus distance", "distance", ("train/consensus_distance",)),
         Chart("Gossip mixing strength (gamma)", "fraction", ("train/mixing_gamma",)),
+    ),
+    "Communication": (
+        Chart("Validation loss against communication", LOSS_UNIT, ("validation/loss",), x_field="bytes_sent"),
+        Chart("Bytes sent per worker", "bytes", ("train/bytes_sent",)),
+        Chart("Time spent waiting for other ranks", "seconds", ("train/wait_seconds",)),
     ),
     "Machine": (
         Chart("Throughput", "targets per second", ("train/targets_per_second", "train/elapsed_targets_per_second")),
@@ -132,8 +140,8 @@ def _build_plot(chart: Chart) -> Any:
     lines = {"metric_regex": f"{first}.*"} if first.endswith("/") else {"y": list(chart.metrics)}
     return panels.LinePlot(
         title=chart.title,
-        x=f"{first.split('/')[0]}/targets",
-        title_x="targets consumed",
+        x=f"{first.split('/')[0]}/{chart.x_field}",
+        title_x=X_TITLES[chart.x_field],
         title_y=chart.unit,
         log_y=chart.log,
         **lines,

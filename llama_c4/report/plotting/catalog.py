@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from llama_c4.metrics import formatting
 from llama_c4.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from llama_c4.report.plotting.spec import Layer, Plot
+from llama_c4.report.plotting.spec import BYTES_AXIS_LABEL, Layer, Plot
 from llama_c4.results.run_summary import RunSummary
 
 MAX_WORKERS = 16
@@ -93,6 +93,18 @@ PLOTS = (
         LOSSES,
         start_fraction=0.5,
         lower_bound=_get_entropy_floor,
+    ),
+    Plot(
+        "loss_communication",
+        "Loss against communication",
+        "loss (nats per token)",
+        "The losses against the cumulative bytes that a worker or data-parallel rank has sent. Runs without "
+        "communication are omitted. Log axis.",
+        LOSSES,
+        log=True,
+        lower_bound=_get_entropy_floor,
+        is_optional=True,
+        x_label=BYTES_AXIS_LABEL,
     ),
     Plot(
         "lr",

@@ -163,6 +163,15 @@ def extract_curve(run: RunSummary, kind: str, field: str, *, from_parent: bool =
     return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
 
 
+def extract_communication_curve(run: RunSummary, kind: str, field: str) -> Curve:
+    """Extract one field against the bytes sent per worker, from the first exchange on.
+
+    Local steps send nothing, so several records can have the same byte count. The latest is kept.
+    """
+    points = {r["bytes_sent"]: r[field] for r in run.of_kind(kind) if r.get("bytes_sent") and r.get(field) is not None}
+    return Curve(np.array(list(points), dtype=np.float64), np.array(list(points.values()), dtype=np.float64))
+
+
 def trim_start(curve: Curve, start: float) -> Curve:
     """Drop the points before `start` tokens."""
     return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])

@@ -25,7 +25,16 @@ from llama_c4.report.plotting.grouping import Line, build_lines
 from llama_c4.report.plotting.inline_svg import inline_svg
 from llama_c4.report.plotting.legend import add_legend, list_legend_labels
 from llama_c4.report.plotting.palette import LIGHT_COLORS
-from llama_c4.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, TARGETS_AXIS_LABEL, WIDE_LAYOUT, Layout, Plot
+from llama_c4.report.plotting.spec import (
+    BYTES_AXIS_LABEL,
+    PAPER_LAYOUT,
+    POINTS_PER_INCH,
+    TARGETS_AXIS_LABEL,
+    WIDE_LAYOUT,
+    Layout,
+    Plot,
+    Series,
+)
 from llama_c4.results.run_summary import RunSummary
 
 MIN_POINTS, POINTS_PER_FIGURE = 150, 6000
@@ -174,6 +183,7 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     for lower_bound in plot.find_lower_bounds(lines):
         painter.draw_lower_bound(*lower_bound)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
+    is_bytes = plot.x_label == BYTES_AXIS_LABEL
     token_budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
     has_wide_range = bool(token_budgets) and max(token_budgets) > MAX_LINEAR_BUDGET_RATIO * min(token_budgets)
     if (
@@ -183,13 +193,27 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     ):
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlabel(f"{TARGETS_AXIS_LABEL} (log scale)")
+    elif is_bytes and _spans_decades(all_series):
+        axes.set_xscale("log")
+        axes.set_xlabel(f"{BYTES_AXIS_LABEL} (log scale)")
     else:
         axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE_LAYOUT else 5))
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.format_tick(value)))
+    format_x = _format_bytes_tick if is_bytes else formatting.format_tick
+    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_x(value)))
     if plot.from_zero:
         axes.set_ylim(bottom=0)
     _format_y_ticks(axes, log=plot.log)
     return figure
+
+
+def _spans_decades(all_series: Sequence[Series]) -> bool:
+    x = [value for series in all_series for value in (*series.curve.x[:1], *series.curve.x[-1:])]
+    return bool(x) and max(x) > MAX_LINEAR_BUDGET_RATIO * min(x)
+
+
+def _format_bytes_tick(value: float) -> str:
+    """Format a byte count with a decimal unit, as in 1.5GB. `format_tick` writes billions as B."""
+    return f"{formatting.format_tick(value).replace('B', 'G')}B"
 
 
 def _format_y_ticks(axes: Axes, *, log: bool) -> None:

@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from llama_c4.report.plotting.curves import Band, Curve, average_curves, compute_ci_bands, extract_curve, trim_start
+from llama_c4.report.plotting.curves import (
+    Band,
+    Curve,
+    average_curves,
+    compute_ci_bands,
+    extract_communication_curve,
+    extract_curve,
+    trim_start,
+)
 from llama_c4.report.plotting.grouping import Line
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.run_summary import RunSummary
@@ -27,6 +35,8 @@ class Layout:
 
 TARGETS_AXIS_LABEL = "prediction targets consumed"
 """The default x label. A target is a predicted token."""
+BYTES_AXIS_LABEL = "bytes sent per worker"
+"""The x label that plots a figure's layers against communication."""
 
 WIDE_LAYOUT = Layout("wide", 600, 350, 13)
 NARROW_LAYOUT = Layout("narrow", 350, 270, 12)
@@ -116,13 +126,14 @@ class Plot:
         """Extract a run's curves, omitting empty layers."""
         if self.build_curves is not None:
             return self.build_curves(run)
-        start = self.start_fraction * (run.total_targets or 0)
-        layers = (*self.layers, *self.build_layers(run))
-        curves = (
-            (layer, trim_start(extract_curve(run, layer.kind, layer.field, from_parent=not layer.marker_size), start))
-            for layer in layers
-        )
+        curves = ((layer, self._extract_curve(run, layer)) for layer in (*self.layers, *self.build_layers(run)))
         return [(layer, curve) for layer, curve in curves if len(curve.x)]
+
+    def _extract_curve(self, run: RunSummary, layer: Layer) -> Curve:
+        if self.x_label == BYTES_AXIS_LABEL:
+            return extract_communication_curve(run, layer.kind, layer.field)
+        curve = extract_curve(run, layer.kind, layer.field, from_parent=not layer.marker_size)
+        return trim_start(curve, self.start_fraction * (run.total_targets or 0))
 
     def build_series(self, lines: Sequence[Line]) -> list[Series]:
         """Build the figure's series, with one style per line or, for a single run, per quantity."""

@@ -31,6 +31,7 @@ from llama_c4.log import get_logger
 from llama_c4.optim.group_lrs import LR_FACTOR
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.estimate import build_run_plan, is_mid_round
 from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.pretrained import PretrainedWeights, find_conventions
 from llama_c4.run.probes import Trainable
@@ -98,6 +99,12 @@ class Start:
             return
         yield f"branching from {self.source.weights.path} after update {origin.update} (digest {origin.digest[:12]})"
         yield f"changed settings: {'; '.join(changes.values()) or 'none'}"
+        parent = self.source.config
+        if is_mid_round(parent, origin.update) and origin.update == build_run_plan(parent).num_updates:
+            yield (
+                f"warning: the parent mixed after its last update ({origin.update}), in the middle of a round of "
+                "topology.local_steps, so this branch differs from a longer run that starts from scratch"
+            )
         if not self._has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
             yield f"the data order differs from the parent's; its first {origin.targets} targets are skipped"
         if any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
