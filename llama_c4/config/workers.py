@@ -1,4 +1,4 @@
-"""Query the settings of packed workers: model replicas that simulate decentralized training in one process."""
+"""Query the settings of packed workers: the model replicas of decentralized training."""
 
 from __future__ import annotations
 
@@ -15,6 +15,17 @@ T = TypeVar("T")
 def num_workers(topology: TopologyConfig) -> int | None:
     """Return the number of packed workers, or None for a single model."""
     return topology.num_workers if isinstance(topology, PackedConfig) else None
+
+
+def select_rank_workers(num_workers: int, rank: int, world_size: int) -> range:
+    """Return the consecutive workers that a rank holds.
+
+    Raises:
+        ValueError: The world size does not divide the number of workers.
+    """
+    if num_workers % world_size:
+        raise ValueError(f"{world_size} ranks cannot hold equal shares of {num_workers} workers")
+    return range(rank * num_workers // world_size, (rank + 1) * num_workers // world_size)
 
 
 def num_data_shards(topology: TopologyConfig) -> int:

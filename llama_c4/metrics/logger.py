@@ -124,11 +124,21 @@ class RunLogger:
         self.communication.add(outcome.communication)
         for display in self._displays:
             display.advance(progress.update, update.end_targets)
-        if progress.update % self._log_every == 0 or progress.update == self._num_updates:
+        if self._is_record_due(progress):
             self.log_record(self._build_train_record(progress, update, outcome, lr))
             self._window = Window()
         for worker, reason in outcome.diverged.items():
             self._log_worker_divergence(worker, reason, progress, update)
+
+    def _is_record_due(self, progress: Progress) -> bool:
+        return progress.update % self._log_every == 0 or progress.update == self._num_updates
+
+    def read_clock(self, progress: Progress) -> tuple[float, float] | None:
+        """Return the training and elapsed seconds for an update that will be logged later, if it needs a record."""
+        if not self._is_record_due(progress):
+            return None
+        self._synchronize()
+        return self._clock.training_seconds, self._clock.elapsed_seconds
 
     def _log_worker_divergence(self, worker: int, reason: str, progress: Progress, update: Update) -> None:
         position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
@@ -137,7 +147,7 @@ class RunLogger:
 
     def _build_train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
         window_totals = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
-        training_seconds, elapsed_seconds = self._clock.training_seconds, self._clock.elapsed_seconds
+        training_seconds, elapsed_seconds = outcome.seconds or (self.training_seconds, self.elapsed_seconds)
         record = {
             "kind": "train",
             "update": progress.update,

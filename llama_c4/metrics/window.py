@@ -37,6 +37,8 @@ class StepOutcome:
     """Maps each worker that diverged in this update, and is now frozen, to the reason."""
     communication: Communication | None = None
     """Bytes sent and time spent waiting; None if the run has neither workers that mix nor several ranks."""
+    seconds: tuple[float, float] | None = None
+    """Training and elapsed time at the end of the update, if it is logged later; see `RunLogger.read_clock`."""
 
 
 @dataclass(frozen=True, kw_only=True)

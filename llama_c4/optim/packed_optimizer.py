@@ -64,21 +64,25 @@ class LocalOptimizers:
         storages: The [N, D] storage of each moment, by state key.
     """
 
-    def __init__(self, optim: OptimConfig, arena: _Arena, *, kernel: str) -> None:
+    def __init__(self, optim: OptimConfig, arena: _Arena, *, kernel: str, first_worker: int = 0) -> None:
         """Create the optimizers.
 
         Args:
             optim: Hyperparameters. List values have one entry per worker.
             arena: Parameters and gradients, which are updated in place.
             kernel: `auto`, `fused`, `foreach` or `plain`.
+            first_worker: The worker in row 0 of the arena, which selects list entries. Methods take row indices.
         """
         self.storages = {name: torch.zeros_like(arena.parameters) for name in MOMENT_KEYS[type(optim)]}
         self._parameters, self._gradients = arena.parameters, arena.gradients
         self._initial_step = INITIAL_STEP[type(optim)]
-        self._optimizers = [self._build(optim, arena, worker, kernel) for worker in range(arena.num_workers)]
+        self._optimizers = [
+            self._build(select_worker(optim, first_worker + row), arena, row, kernel)
+            for row in range(arena.num_workers)
+        ]
 
     def _build(self, optim: OptimConfig, arena: _Arena, worker: int, kernel: str) -> torch.optim.Optimizer:
-        (plan,) = plan_optimizers(select_worker(optim, worker), arena.model)
+        (plan,) = plan_optimizers(optim, arena.model)
         assert isinstance(plan, BuiltInPlan)  # guaranteed by config validation
         indices = {info.name: index for index, group in enumerate(plan.groups) for info in group.members}
         starts: list[int] = []

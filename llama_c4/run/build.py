@@ -1,6 +1,6 @@
 """Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run.
 
-Packed workers are the model replicas of simulated decentralized training, batched on one device. The recipe is the set
+Packed workers are the model replicas of decentralized training, batched on each device. The recipe is the set
 of settings that affect the result. The token cache is the tokenized dataset on disk. In identifiers, a block is a
 sequence, and `targets` is a count of tokens.
 """
@@ -33,7 +33,14 @@ from llama_c4.config.schema import (
     TopologyConfig,
 )
 from llama_c4.config.validation.rules import list_cuda_graph_obstacles
-from llama_c4.config.workers import broadcast_to_workers, data_seed, num_data_shards, num_workers, require_scalar
+from llama_c4.config.workers import (
+    broadcast_to_workers,
+    data_seed,
+    num_data_shards,
+    num_workers,
+    require_scalar,
+    select_rank_workers,
+)
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache, compare_cache
 from llama_c4.data.loading.loader import BlockStream, build_stream
@@ -62,6 +69,7 @@ from llama_c4.trainer.cuda_graphs import GraphedFullBatchEngine, GraphedPackedEn
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.packed import PackedEngine
+from llama_c4.trainer.packed_ranks import DistributedPackedEngine
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import TrainingPlan, Update
 
@@ -80,17 +88,24 @@ def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -
     """Return the number of sequences per forward pass on one rank.
 
     This is `training.micro_batch_size`, capped at a rank's share of the batch. Full-batch runs are not capped, because
-    their micro-batch size is part of the recipe.
+    their micro-batch size is part of the recipe. Packed workers have the same micro-batches on any number of ranks.
     """
     if isinstance(config.trainer, FullBatchConfig):
         return config.training.micro_batch_size
     batch_sequences = config.training.batch_tokens // config.model.context_length
-    return min(config.training.micro_batch_size, -(-batch_sequences // ranks.size))
+    return min(config.training.micro_batch_size, -(-batch_sequences // _count_batch_shards(config, ranks)))
 
 
 def count_micro_step_blocks(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
     """Count the sequences that a full micro-step reads, over all ranks and workers that split the stream."""
-    return resolve_micro_batch_size(config, ranks) * ranks.size * num_data_shards(config.topology)
+    return (
+        resolve_micro_batch_size(config, ranks) * _count_batch_shards(config, ranks) * num_data_shards(config.topology)
+    )
+
+
+def _count_batch_shards(config: RunConfig, ranks: Ranks) -> int:
+    """Count the ranks that split one model's batch. With packed workers, the ranks split the workers instead."""
+    return 1 if isinstance(config.topology, PackedConfig) else ranks.size
 
 
 def set_up_run(
@@ -155,12 +170,14 @@ def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPl
             return stream
         micro_batch_size, context_length = resolve_micro_batch_size(config, ranks), config.model.context_length
         return RankStream(stream, rank=ranks.rank, micro_batch_size=micro_batch_size, context_length=context_length)
+    workers = select_rank_workers(topology.num_workers, ranks.rank, ranks.size)
     if topology.streams == "separate":
-        return SeparateStreams(
-            [open_stream(seed=worker_seed) for worker_seed in broadcast_to_workers(seed, topology.num_workers)]
-        )
+        seeds = broadcast_to_workers(seed, topology.num_workers)
+        return SeparateStreams([open_stream(seed=worker_seed) for worker_seed in seeds], workers)
     stream = open_stream(seed=require_scalar(seed))
-    return (SplitStream if topology.streams == "split" else SharedStream)(stream, topology.num_workers)
+    if topology.streams == "split":
+        return SplitStream(stream, topology.num_workers, workers)
+    return SharedStream(stream, len(workers))
 
 
 def open_trained_cache(config: RunConfig, identity: str | None, *, checkpoint: Path) -> TokenCache:
@@ -236,13 +253,18 @@ def build_run_model(config: RunConfig, runtime: Runtime, *, initialize: bool = T
     return model
 
 
-def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | None) -> Llama:
+def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | None, first_worker: int = 0) -> Llama:
     """Build a model of `workers` packed workers, each initialized from its seed. `workers=None` builds a plain model.
+
+    Args:
+        first_worker: The index of the first of them among the run's workers.
 
     Raises:
         ConfigError: The attention backend is not available, or the architecture is not Llama.
     """
     seed = config.runtime.seed if workers is not None else broadcast_to_workers(config.runtime.seed, 1)[0]
+    if workers is not None and isinstance(seed, tuple):
+        seed = seed[first_worker : first_worker + workers]
     model_config = require_llama(config.model, "a packed topology")
     model = build_model(model_config, seed=seed, num_workers=workers, **_resolve_model_options(config, runtime))
     model.recompute = config.runtime.recompute
@@ -318,25 +340,27 @@ def build_packed_engine(
     lrs: WorkerLrs | None = None,
     weights: Mapping[str, torch.Tensor] | None = None,
 ) -> PackedEngine:
-    """Build the engine for packed workers. Without `lrs`, each worker follows the schedule from its own peak rate.
+    """Build the engine for this rank's packed workers.
 
-    All workers start from `weights`, if given.
+    Without `lrs`, each worker follows the schedule from its own peak rate. All workers start from `weights`, if given.
 
     Raises:
         ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
-    topology = build_topology(packed)
-    arena = Arena(build_packed_model(config, runtime, workers=packed.num_workers))
+    topology, ranks = build_topology(packed), runtime.ranks
+    workers = select_rank_workers(packed.num_workers, ranks.rank, ranks.size)
+    arena = Arena(build_packed_model(config, runtime, workers=len(workers), first_worker=workers.start))
     if weights is not None:
         model = build_run_model(config, runtime, initialize=False)
         _load_initial_weights(config, model, weights)
-        for worker in range(packed.num_workers):
-            views = arena.layout.worker_views(arena.parameters, worker)
+        for row in range(len(workers)):
+            views = arena.layout.worker_views(arena.parameters, row)
             for name, tensor in model.state_dict().items():
                 views[name].copy_(tensor)
-    return (GraphedPackedEngine if runtime.cuda_graph else PackedEngine)(
+    engine_class = GraphedPackedEngine if runtime.cuda_graph else PackedEngine
+    return (DistributedPackedEngine if ranks.size > 1 else engine_class)(
         arena,
-        LocalOptimizers(config.optim, arena, kernel=runtime.optimizer_kernel),
+        LocalOptimizers(config.optim, arena, kernel=runtime.optimizer_kernel, first_worker=workers.start),
         runtime,
         topology=topology,
         gamma=_build_gamma_schedule(
@@ -346,7 +370,7 @@ def build_packed_engine(
         is_mixing=packed.name != "identity",
         lrs=lrs or build_worker_lrs(config.optim, packed.num_workers),
         grad_clips=broadcast_to_workers(config.optim.grad_clip, packed.num_workers),
-        micro_batch_shape=(packed.num_workers, config.training.micro_batch_size, config.model.context_length),
+        micro_batch_shape=(len(workers), config.training.micro_batch_size, config.model.context_length),
         snapshot=lambda: build_packed_model(config, runtime, workers=None),
         schedule=MixingSchedule(packed.local_steps, plan.num_updates),
         outer=packed.outer,

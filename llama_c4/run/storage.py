@@ -229,9 +229,7 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
 
 
 def _collect_worker_weights(engine: Trainable) -> dict[int, dict[str, Tensor]]:
-    if not isinstance(engine, PackedEngine):
-        return {}
-    return {worker: engine.worker_weights(worker) for worker in range(engine.num_workers)}
+    return engine.gather_worker_weights() if isinstance(engine, PackedEngine) else {}
 
 
 @final

@@ -25,25 +25,31 @@ SLICE_ELEMENTS = {"cpu": 2**20, "cuda": 2**24}
 
 
 @torch.no_grad()
-def mix_(arena: Tensor, round: Round, gamma: float | Tensor) -> None:
+def mix_(arena: Tensor, round: Round, gamma: float | Tensor, received: Tensor | None = None) -> None:
     """Mix the workers in place, x ← γ W x + (1 - γ) x, without host synchronization.
 
     Args:
         arena: Parameters of all workers, [N, D].
         round: Structured representation of the mixing matrix W.
         gamma: Mixing strength γ in [0, 1], as a float or a scalar tensor on the arena's device.
+        received: If the arena holds only one rank's workers, the rows from other ranks, [m, D]. `round` then numbers
+            them after the arena's rows (see `routes`). For `Mean`, it is the mean of all workers, [1, D].
     """
     if isinstance(round, NoMixing) or (not isinstance(gamma, Tensor) and gamma == 0):
         return
     if isinstance(gamma, Tensor):
         gamma = gamma.to(arena.dtype)  # lerp_ requires matching dtypes
-    for chunk in _column_slices(arena):
+    chunks = _column_slices(arena)
+    remote_chunks = [None] * len(chunks) if received is None else received.split(chunks[0].shape[1], dim=1)
+    for chunk, remote in zip(chunks, remote_chunks, strict=True):
         if isinstance(round, Mean):
-            _lerp_(chunk, chunk.mean(dim=0), gamma)  # all workers get a bitwise identical target
-        elif isinstance(round, Neighbours):
-            _lerp_(chunk, _average_peers(chunk, round), gamma * (1 - round.self_weight))
+            _lerp_(chunk, chunk.mean(dim=0) if remote is None else remote, gamma)  # one target for all workers
+            continue
+        sources = chunk if remote is None else torch.cat((chunk, remote))
+        if isinstance(round, Neighbours):
+            _lerp_(chunk, _average_peers(sources, round), gamma * (1 - round.self_weight))
         else:
-            _lerp_(chunk, _dense_mix(chunk, round), gamma)
+            _lerp_(chunk, _dense_mix(sources, round), gamma)
 
 
 @torch.no_grad()

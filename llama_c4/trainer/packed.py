@@ -9,6 +9,7 @@ mixing matrix W, an update is
     atc   x_i ← Σ_j W_ij [(1 - ηλ) x_j - η u_j]      step, then mix
 
 With local steps, the workers mix only in the last update of each round; see `topology.outer_step`.
+`packed_ranks` spreads the workers over several ranks.
 
 Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass. No
 worker's loss depends on another worker's parameters, so row i of the gradient of the summed losses is worker i's
@@ -25,7 +26,7 @@ compare them as combine-then-adapt and adapt-then-combine.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any, Literal
@@ -35,6 +36,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.schema import OuterConfig
+from llama_c4.config.workers import select_rank_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.arena import Arena, ArenaLayout
 from llama_c4.model.compiled import compile_loss
@@ -68,7 +70,8 @@ class PackedEngine(AccumulatingEngine):
     """`Engine` that trains N workers on batches of shape [N, B, T]: B sequences of T tokens per worker.
 
     Attributes:
-        arena: Parameters and gradients of all workers.
+        workers: The workers in this process: all N, unless there are several ranks.
+        arena: Parameters and gradients of these workers.
         optimizers: The workers' local optimizers.
         outer: The outer optimizer, if any.
         diverged: Indices of the workers that diverged and are frozen.
@@ -111,11 +114,13 @@ class PackedEngine(AccumulatingEngine):
         self.arena, self.optimizers, self.diverged = arena, optimizers, set[int]()
         self._runtime, self._topology, self._gamma, self._scheme = runtime, topology, gamma, scheme
         self._is_mixing, self._schedule = is_mixing, schedule
+        self.workers = select_rank_workers(self.num_workers, runtime.ranks.rank, runtime.ranks.size)
+        self._rows = slice(self.workers.start, self.workers.stop)
         self.outer = None if outer is None else OuterOptimizer(outer, arena.parameters)
         self.communication = CommunicationCounter(runtime.device) if is_mixing else None
         self._model_bytes = sum(p.size for p in arena.layout.slices.values()) * arena.parameters.element_size()
         self._lrs, self.divergence_check = lrs, DivergenceCheck(runtime, optimizers.first_optimizer)
-        max_norms = [math.inf if clip is None else clip for clip in grad_clips]
+        max_norms = [math.inf if clip is None else clip for clip in grad_clips[self._rows]]
         self._max_norms = torch.tensor(max_norms, dtype=torch.float64, device=runtime.device)
         self._get_evaluation_model = cache(snapshot)
         self._passes = self._build_forward_passes(micro_batch_shape)
@@ -134,7 +139,12 @@ class PackedEngine(AccumulatingEngine):
     @property
     def num_workers(self) -> int:
         """Number of workers, N."""
-        return self.arena.num_workers
+        return self._topology.num_workers
+
+    @property
+    def matrices_digest(self) -> str | None:
+        """Digest of the mixing matrices, which a checkpoint must match."""
+        return compute_matrices_digest(self._topology)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Accumulate each worker's gradient of its summed loss.
@@ -149,7 +159,7 @@ class PackedEngine(AccumulatingEngine):
             loss_sums.sum().backward()
             self.loss_sums[rows] += loss_sums.detach()
         if batch.num_targets == batch.targets.numel():
-            self.target_counts += batch.num_targets // self.num_workers
+            self.target_counts += batch.num_targets // len(self.workers)
             self._all_have_targets = True
         else:
             self.target_counts += (batch.targets != IGNORE_INDEX).flatten(1).sum(dim=1)
@@ -192,30 +202,60 @@ class PackedEngine(AccumulatingEngine):
             TrainingError: A worker diverged under gossip, the last remaining worker diverged, or a worker had only
                 ignored labels. Parameters and optimizer state are unchanged.
         """
-        self._check_target_counts(update)
-        loss = self.loss_sums / self.target_counts
-        norm = compute_worker_gradient_norms(self.arena.gradients) / self.target_counts
+        loss, norm = self._compute_loss_and_norm(update)
         *lrs, gamma = scalars
-        newly_diverged = dict[int, str]()
-        if self._is_mixing:
-            self.divergence_check.check(update, loss, norm, lrs)
-        else:
-            newly_diverged = self._freeze_diverged(loss, norm, lrs, update)
+        newly_diverged = self._check_divergence(update, loss, norm, lrs)
+        clipped = self._update_workers(update, norm, lrs, gamma, frozen_rows=self.diverged)
+        return self._report(update, loss, norm, clipped, newly_diverged)
+
+    def _compute_loss_and_norm(self, update: Update) -> tuple[Tensor, Tensor]:
+        """Compute the mean loss and the norm of the mean gradient for each row of the arena, in float64."""
+        self._check_target_counts(update)
+        norm_of_sum = compute_worker_gradient_norms(self.arena.gradients)
+        return self.loss_sums / self.target_counts, norm_of_sum / self.target_counts
+
+    def _check_divergence(
+        self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]
+    ) -> dict[int, str]:
+        """Check the measurements [N] of all workers, and return the error message of each newly frozen worker."""
+        if not self._is_mixing:
+            return self._freeze_diverged(loss, norm, lrs, update)
+        self.divergence_check.check(update, loss, norm, lrs)
+        return {}
+
+    def _update_workers(
+        self,
+        update: Update,
+        norm: Tensor,
+        lrs: Sequence[float | Tensor],
+        gamma: float | Tensor,
+        *,
+        frozen_rows: Collection[int],
+    ) -> Tensor:
+        """Clip, mix and step the arena's rows, clear their gradients, and return which of them were clipped."""
         scales = compute_clip_scale(norm, self._max_norms) / self.target_counts
         # After a divergence whose check is deferred, optimizer steps are skipped but mixing continues. That is safe,
         # because any later access to the weights raises the divergence error.
         mixing = self._get_mixing(update)
         if mixing is not None and self._scheme == "awc":
-            mix_(self.arena.parameters, mixing, gamma)
-        self.optimizers.step(lrs, scales, frozen=self.diverged, skip=self.divergence_check.skip)
+            self._mix(mixing, gamma)
+        self.optimizers.step(lrs[self._rows], scales, frozen=frozen_rows, skip=self.divergence_check.skip)
         if mixing is not None and self.outer is not None:
-            for worker in self.diverged:  # without a change or momentum, the outer step leaves a row as it is
-                self.outer.restart(self.arena.parameters, worker)
-            self.outer.step_(self.arena.parameters, lambda rows: mix_(rows, mixing, gamma))
+            for row in frozen_rows:  # without a change or momentum, the outer step leaves a row as it is
+                self.outer.restart(self.arena.parameters, row)
+            self.outer.step_(self.arena.parameters, lambda parameters: self._mix(mixing, gamma))
         elif mixing is not None and self._scheme == "atc":
-            mix_(self.arena.parameters, mixing, gamma)
+            self._mix(mixing, gamma)
         self.clear()
-        clipped = was_clipped(norm, self._max_norms)
+        return was_clipped(norm, self._max_norms)
+
+    def _mix(self, mixing: Round, gamma: float | Tensor) -> None:
+        mix_(self.arena.parameters, mixing, gamma)
+
+    def _report(
+        self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor, newly_diverged: dict[int, str]
+    ) -> StepOutcome:
+        """Build the outcome from the measurements [N] of all workers, with NaN for those that are frozen."""
         if self.diverged:
             frozen = torch.tensor(sorted(self.diverged), device=loss.device)
             loss, norm = loss.index_fill(0, frozen, math.nan), norm.index_fill(0, frozen, math.nan)
@@ -230,7 +270,7 @@ class PackedEngine(AccumulatingEngine):
         counts = [] if self._all_have_targets else self.target_counts.tolist()
         if 0 in counts:
             raise TrainingError(
-                f"update {update.number} has no targets to train on for worker {counts.index(0)}: "
+                f"update {update.number} has no targets to train on for worker {self.workers[counts.index(0)]}: "
                 "every label is ignored"
             )
 
@@ -261,12 +301,12 @@ class PackedEngine(AccumulatingEngine):
                 "mixing_gamma": self._gamma(update.index),
                 "topology_phase": self._get_phase(update),
             }
-            return {
-                **(mixing if self._is_mixing else {}),
-                "consensus_distance": float(consensus_distance(self._non_diverged_rows())),
-            }
+            return {**(mixing if self._is_mixing else {}), **self._measure_consensus(update)}
 
         return replace(super().build_outcome(update, loss, norm, clipped), details=details)
+
+    def _measure_consensus(self, update: Update) -> Record:
+        return {"consensus_distance": float(consensus_distance(self._non_diverged_rows()))}
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the parameter groups of all workers."""
@@ -303,9 +343,13 @@ class PackedEngine(AccumulatingEngine):
         return self.arena.parameters[rows] if self.diverged else self.arena.parameters
 
     def worker_weights(self, worker: int) -> dict[str, Tensor]:
-        """Return views of one worker's parameters, by name."""
+        """Return views of the parameters of one of `workers`, by name."""
         self.divergence_check.raise_if_diverged()
-        return self.arena.layout.worker_views(self.arena.parameters, worker)
+        return self.arena.layout.worker_views(self.arena.parameters, self.workers.index(worker))
+
+    def gather_worker_weights(self) -> dict[int, dict[str, Tensor]]:
+        """Return the parameters of every worker, including frozen workers."""
+        return {worker: self.worker_weights(worker) for worker in self.workers}
 
     @torch.no_grad()
     def _load_evaluation_model(self, weights: dict[str, Tensor]) -> Llama:
@@ -329,7 +373,7 @@ class PackedEngine(AccumulatingEngine):
             }
         return {
             "layout": self.arena.layout.to_json(),
-            "matrices": compute_matrices_digest(self._topology),
+            "matrices": self.matrices_digest,
             "parameters": self.arena.parameters,
             "optimizer": self.optimizers.state_dict(),
             "diverged": sorted(self.diverged),
@@ -348,7 +392,7 @@ class PackedEngine(AccumulatingEngine):
             raise CheckpointError("the checkpoint's parameter layout does not match this model")
         current = {"parameters": self.arena.parameters}
         check_tensors("arena", {"parameters": state["parameters"]}, current)
-        if state["matrices"] != compute_matrices_digest(self._topology):
+        if state["matrices"] != self.matrices_digest:
             raise CheckpointError(
                 "the checkpoint was trained with different mixing matrices. Restore the contents that "
                 "topology.matrix_file had when the run started."
@@ -389,6 +433,6 @@ class PackedEngine(AccumulatingEngine):
         self.arena.clear_gradients()
         # Use float64 so that summing thousands of float32 losses does not lose precision.
         self.loss_sums, self.target_counts = torch.zeros(
-            2, self.num_workers, dtype=torch.float64, device=self._runtime.device
+            2, len(self.workers), dtype=torch.float64, device=self._runtime.device
         )
         self.is_mid_update, self._all_have_targets = False, False

@@ -1,4 +1,4 @@
-"""Distribute the training stream to the N workers (model replicas) of simulated decentralized training.
+"""Distribute the training stream to the N workers (model replicas) of decentralized training.
 
 Batches have shape [N, batch size, context length], written [N, B, T]. The values of `topology.streams` are:
 
@@ -7,6 +7,7 @@ Batches have shape [N, batch size, context length], written [N, B, T]. The value
     separate   every worker reads a separate stream
 
 With `split`, a stream position counts the sequences of all workers. Otherwise it counts the sequences of one worker.
+If the workers are spread over ranks, positions stay the same, and a rank's batches have only its own workers' rows.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, final
 import torch
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.data.batch import Batch, split_among_workers
+from llama_c4.data.batch import IGNORE_INDEX, Batch, split_among_workers
 from llama_c4.data.loading.loader import BlockStream, StreamWrapper
 
 
@@ -25,16 +26,21 @@ from llama_c4.data.loading.loader import BlockStream, StreamWrapper
 class SplitStream(StreamWrapper):
     """A `BlockStream` that assigns the sequences of one stream to the workers round-robin."""
 
-    def __init__(self, stream: BlockStream, num_workers: int) -> None:
+    def __init__(self, stream: BlockStream, num_workers: int, workers: range | None = None) -> None:
+        """Split the stream among `num_workers`, and return the sequences of `workers` (default: all)."""
         super().__init__(stream)
-        self._num_workers = num_workers
+        self._num_workers, self._rows = num_workers, _to_slice(workers)
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences [first, first + count) as [N, count / N, T]. Both arguments must be multiples of N."""
         if first % self._num_workers:
             raise ValueError(f"position {first} is not a multiple of {self._num_workers} workers")
         batch = split_among_workers(self.stream.batch(first, count), self._num_workers)
-        return Batch(batch.tokens.contiguous(), batch.targets.contiguous(), batch.num_targets)
+        tokens, targets = batch.tokens[self._rows].contiguous(), batch.targets[self._rows].contiguous()
+        if len(targets) == self._num_workers:
+            return Batch(tokens, targets, batch.num_targets)
+        is_padded = batch.num_targets < batch.targets.numel()
+        return Batch(tokens, targets, int((targets != IGNORE_INDEX).sum()) if is_padded else targets.numel())
 
 
 @final
@@ -56,13 +62,16 @@ class SharedStream(StreamWrapper):
 class SeparateStreams:
     """A `BlockStream` with one stream per worker. A stream that several workers share is read only once."""
 
-    def __init__(self, streams: Sequence[BlockStream]) -> None:
+    def __init__(self, streams: Sequence[BlockStream], workers: range | None = None) -> None:
+        """Read only the streams of `workers` (default: all). The state and digest cover all streams."""
         self._streams = list(streams)
+        self._read_streams = self._streams[_to_slice(workers)]
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences [first, first + count) of each worker's stream, [N, count, T]."""
-        batch_by_stream = {id(stream): stream.batch(first, count) for stream in self._list_distinct_streams()}
-        batches = [batch_by_stream[id(stream)] for stream in self._streams]
+        distinct_streams = {id(stream): stream for stream in self._read_streams}
+        batch_by_stream = {key: stream.batch(first, count) for key, stream in distinct_streams.items()}
+        batches = [batch_by_stream[id(stream)] for stream in self._read_streams]
         return Batch(
             torch.stack([batch.tokens for batch in batches]),
             torch.stack([batch.targets for batch in batches]),
@@ -91,3 +100,7 @@ class SeparateStreams:
 
     def _list_distinct_streams(self) -> list[BlockStream]:
         return list({id(stream): stream for stream in self._streams}.values())
+
+
+def _to_slice(workers: range | None) -> slice:
+    return slice(None) if workers is None else slice(workers.start, workers.stop)

@@ -40,6 +40,7 @@ from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
 from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
 
 logger = get_logger(__name__)
@@ -72,8 +73,8 @@ class Start:
             return
         changes, origin = list_changes(self.config, self.source.config), self.source.origin
         engine_state = dict(state["engine"])
-        if "matrices" in engine_state:  # the gossip graph may change
-            engine_state["matrices"] = engine.state_dict()["matrices"]
+        if isinstance(engine, PackedEngine):  # the gossip graph may change
+            engine_state["matrices"] = engine.matrices_digest
         if "calibration" in engine_state and any(key.startswith(_GRADIENT_SCALE_KEYS) for key in changes):
             engine_state["calibration"] = None
         try:
