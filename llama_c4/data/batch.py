@@ -20,11 +20,13 @@ class Batch:
         tokens: Inputs, int64 [B, T]; 0 where a sequence is padded.
         targets: The next token after each input, int64 [B, T]; -100 where a sequence is padded.
         num_targets: Number of target tokens, excluding padding.
+        ends_update: True in the last micro-step of an update, whose backward pass may overlap communication.
     """
 
     tokens: Tensor
     targets: Tensor
     num_targets: int
+    ends_update: bool = False
 
 
 def split_among_workers(batch: Batch, num_workers: int) -> Batch:

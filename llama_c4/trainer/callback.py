@@ -88,7 +88,11 @@ class Callback:
         """Run before a forward pass. Register module hooks here, so that they do not fire during validation."""
 
     def on_micro_batch_end(self, run: TrainingContext) -> None:
-        """Run after the backward pass."""
+        """Run after the backward pass, while each `p.grad` is the gradient of the summed loss of the update so far.
+
+        With data parallelism, the sum covers this rank's micro-batches. After the last micro-batch it covers all ranks,
+        unless a callback with `affects_training` defines this method.
+        """
 
     def on_before_optimizer_step(self, run: TrainingContext) -> None:
         """Run while each `p.grad` is the gradient of the update's mean loss, before clipping."""

@@ -17,6 +17,7 @@ from llama_c4.metrics.records import Record
 from llama_c4.metrics.window import StepOutcome
 from llama_c4.optim.state_encoding import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.trainer.aux_losses import AuxLosses
 from llama_c4.trainer.callback import Callback, TrainingContext
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Progress, Update
@@ -110,6 +111,12 @@ class CallbackRunner:
         if hooked := [named for named in callbacks if named.find_method("on_before_optimizer_step")]:
             engine.before_optimizer_step = lambda update: self._call("on_before_optimizer_step", update.number)
             engine.hook_modifies_gradients = any(named.affects_training for named in hooked)
+        # Such a callback may modify gradients, and is not called on a rank without data.
+        engine.needs_local_gradients = any(
+            named.affects_training and named.find_method("on_micro_batch_end") is not None
+            for named in callbacks
+            if not isinstance(named.callback, AuxLosses)
+        )
 
     def start_training(self) -> None:
         """Call `on_train_start`, and then restore the saved states, which replace whatever that call initialized.

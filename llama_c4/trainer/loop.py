@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from typing import Protocol
 
 from llama_c4.data.batch import Batch
@@ -117,6 +118,7 @@ def train(
                 while progress.sequences < update.end_block:
                     num_sequences = min(micro_batch_size, update.end_block - progress.sequences)
                     batch = stream.batch(progress.sequences, num_sequences)
+                    batch = replace(batch, ends_update=progress.sequences + num_sequences == update.end_block)
                     with hooks.micro_batch(batch, update) if hooks else nullcontext():
                         engine.accumulate(batch, update)
                     progress.advance(num_sequences)

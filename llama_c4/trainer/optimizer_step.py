@@ -16,7 +16,9 @@ from llama_c4.model.compiled import compile_loss
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.evaluation_weights import EvaluationWeights
 from llama_c4.optim.group_lrs import set_lr
+from llama_c4.optim.matrix_optimizer import shard_orthogonalization
 from llama_c4.optim.named_state import build_named_optimizer_state, is_built_in, load_optimizer_state
+from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome, UpdateObserver
@@ -37,10 +39,13 @@ class SingleModelEngine(AccumulatingEngine):
             mean loss, and the optimizer's groups hold the update's learning rates.
         hook_modifies_gradients: If True, the norm, clipping and the step use the gradients that the hook leaves. If
             False, the hook sees copies, and results are bit-identical to those without it.
+        needs_local_gradients: If True, gradients are summed across ranks only in the optimizer step or for a
+            checkpoint, so that a callback may modify a rank's own gradients after every micro-batch.
     """
 
     before_optimizer_step: Callable[[Update], None] | None = None
     hook_modifies_gradients = False
+    needs_local_gradients = False
 
     def __init__(
         self,
@@ -62,7 +67,10 @@ class SingleModelEngine(AccumulatingEngine):
         self._model, self._optimizer, self._runtime = model, optimizer, runtime
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._max_norm = math.inf if grad_clip is None else grad_clip
-        self.divergence_check = DivergenceCheck(runtime, optimizer)
+        self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
+        self._step_ranks = runtime.ranks  # the ranks that share the orthogonalization of Muon-style optimizers
+        if runtime.ranks.size > 1:
+            self.communication = CommunicationCounter(runtime.device)
         self.loss_function = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
         self.clear()
 
@@ -106,7 +114,7 @@ class SingleModelEngine(AccumulatingEngine):
         if self.before_optimizer_step is None:
             set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
-        with self._limit_compilation():
+        with self._limit_compilation(), shard_orthogonalization(self._optimizer, self._step_ranks):
             step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
         self._evaluation_weights.has_stepped = True
         clipped = was_clipped(norm, self._max_norm)

@@ -5,22 +5,27 @@ with non-ignored labels (`num_targets`) once per update, in the same multiplicat
 therefore does not depend on the micro-batch size or on how ignored labels are distributed over micro-batches.
 
 With data parallelism, each rank accumulates over its share of the micro-batches. Gradients, loss sums and token counts
-are all-reduced once per update, which matches single-process training up to the order of summation.
+are all-reduced once per update, which matches single-process training up to the order of summation. The all-reduce of
+the gradients overlaps the update's last backward pass; see `gradient_reducer`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from llama_c4.data.batch import Batch
 from llama_c4.model.custom import CustomModel
-from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
+from llama_c4.runtime.communication import count_all_reduce_bytes
+from llama_c4.runtime.compilation import CompilationError, is_compiler_error
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.trainer.checks import RanksOutOfSync, check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
+from llama_c4.trainer.gradient_reducer import GradientReducer
 from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Update
@@ -34,6 +39,22 @@ class SyncEngine(SingleModelEngine):
 
     _micro_steps: int | None  # micro-steps completed in this update; None between updates
     _num_restored: int  # micro-batches of this update that were completed before the run was resumed
+    _is_reduced: bool  # True if every rank holds the sums of all ranks
+    _lacks_micro_batch: bool  # True if those sums are unusable, because a rank failed in the last micro-step
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        runtime: Runtime,
+        *,
+        grad_clip: float | None,
+        micro_batch_shape: tuple[int, int],
+    ) -> None:
+        """Set up the engine, without communicating. See `SingleModelEngine` for the arguments."""
+        super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
+        self._reducer = self.communication and GradientReducer(model, runtime.ranks, self.communication)
+        self._seen_shapes: set[torch.Size] = set()
 
     @cached_property
     def _buffer_broadcast(self) -> BufferBroadcast:
@@ -49,20 +70,45 @@ class SyncEngine(SingleModelEngine):
         completed_micro_steps = self._micro_steps = self._micro_steps or 0
         if completed_micro_steps:
             self._buffer_broadcast.synchronize()
-        if len(batch.tokens):
-            with seed_micro_batch(self._model, update, self._num_dispatched + self._runtime.ranks.rank):
-                loss_sum = self.compute_loss(batch)
-                loss_sum.backward()
-            for p in self._model.parameters():
-                if p.grad is not None and p.grad.is_sparse:
-                    p.grad = p.grad.to_dense()
-            self._loss_sum += loss_sum.detach()
-            self._num_targets += batch.num_targets
+        if self._is_reduced and not self._runtime.ranks.is_rank_zero:
+            self._reset_sums()  # only one rank may continue from the total, or it would be counted once per rank
+        self._is_reduced = False
+        reduces = batch.ends_update and not self.needs_local_gradients
+        try:
+            if len(batch.tokens):
+                with seed_micro_batch(self._model, update, self._num_dispatched + self._runtime.ranks.rank):
+                    self._loss_sum += self._forward_backward(batch, reduces)
+                self._num_targets += batch.num_targets
+        except Exception as error:
+            # A stop signal may have killed the compiler. The other ranks can stop only once they leave the reduction.
+            if batch.ends_update and is_compiler_error(error):
+                self._reduce(has_failed=True)
+            raise
+        if reduces:
+            self._reduce()
         self._micro_steps = completed_micro_steps + 1  # increment last: a stop signal may interrupt compilation above
 
+    def _forward_backward(self, batch: Batch, reduces: bool) -> Tensor:
+        """Accumulate the micro-batch's gradient, and return its summed loss."""
+        if self._reducer is None:
+            loss_sum = self.compute_loss(batch)
+            loss_sum.backward()
+        else:
+            loss_sum = self._reducer.forward(partial(self.compute_loss, batch))
+            # The first pass of a shape may compile its backward or prove reentrant. An overlapped pass must not fail.
+            self._reducer.backward(loss_sum, overlap=reduces and batch.tokens.shape in self._seen_shapes)
+            self._seen_shapes.add(batch.tokens.shape)
+        for p in self._model.parameters():
+            if p.grad is not None and p.grad.is_sparse:
+                p.grad = p.grad.to_dense()
+        return loss_sum.detach()
+
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """All-reduce the gradients and losses, then take one optimizer step."""
-        self._all_reduce()
+        """All-reduce the gradients and losses unless the last micro-step has done so, then take one optimizer step."""
+        self._reduce()
+        if self.communication is not None:
+            payload_bytes = sum(gradient.nbytes for gradient in self._gradients())
+            self.communication.bytes_sent += count_all_reduce_bytes(payload_bytes, self._runtime.ranks.size)
         self._buffer_broadcast.synchronize()
         return self._optimizer_step(self._loss_sum, self._num_targets, scalars, update)
 
@@ -86,14 +132,15 @@ class SyncEngine(SingleModelEngine):
         """Return the model and the optimizer state.
 
         If an update is in progress, the state also holds the accumulated gradients, loss sum and token count. All
-        ranks must then call this method: the sums are moved to rank 0, and the other ranks continue from zero.
+        ranks must then call this method: the sums cover all ranks, so any world size can resume from them.
         """
         self.divergence_check.raise_if_diverged()
         accumulated = None
+        if self._lacks_micro_batch:
+            raise RanksOutOfSync("cannot save a checkpoint: a rank did not complete the last micro-step")
         if self._micro_steps is not None:
-            self._all_reduce()
-            if not self._runtime.ranks.is_rank_zero:
-                self._reset_sums()
+            check_ranks_in_sync(self._runtime.ranks, self._micro_steps)
+            self._reduce()
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
             accumulated = {"gradients": gradients, "loss_sum": self._loss_sum, "num_targets": self._num_targets}
@@ -114,31 +161,30 @@ class SyncEngine(SingleModelEngine):
         if accumulated is None:
             return
         self._num_restored = accumulated.get("num_micro_batches", 0)
-        if self._runtime.ranks.is_rank_zero:
-            for name, p in parameters.items():
-                p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
-            self._loss_sum.copy_(accumulated["loss_sum"])
-            self._num_targets = accumulated["num_targets"]
+        for name, p in parameters.items():
+            p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
+        self._loss_sum.copy_(accumulated["loss_sum"])
+        self._num_targets, self._is_reduced = accumulated["num_targets"], True
 
-    def _all_reduce(self) -> None:
-        """Sum gradients, loss sums and token counts across ranks."""
-        ranks, parameters = self._runtime.ranks, list(self._model.parameters())
-        if ranks.size == 1:
+    def _reduce(self, *, has_failed: bool = False) -> None:
+        """Sum gradients, loss sums and token counts across ranks, unless they already are such sums.
+
+        Args:
+            has_failed: True if this rank could not compile its micro-batch. The other ranks then raise as well.
+        """
+        if self._reducer is None or self._is_reduced:
             return
-        check_ranks_in_sync(ranks, self._micro_steps or 0)
-        # A parameter that no rank has used keeps no gradient, so the optimizer skips it as in a single process.
-        num_users = torch.tensor([int(p.grad is not None) for p in parameters])
-        ranks.all_reduce([num_users])
-        for p, is_used in zip(parameters, num_users.tolist(), strict=True):
-            if is_used and p.grad is None:
-                p.grad = torch.zeros_like(p)
-        num_targets = torch.tensor(self._num_targets, device=self._runtime.device)
-        ranks.all_reduce([*self._gradients(), self._loss_sum, num_targets])
-        self._num_targets = int(num_targets)
+        self._num_targets, num_failed = self._reducer.finish(self._loss_sum, (self._num_targets, has_failed))
+        self._is_reduced, self._lacks_micro_batch = True, num_failed > 0
+        if num_failed and not has_failed:
+            raise CompilationError(
+                "runtime.compile: torch.compile failed on another rank. To use eager mode, set runtime.compile=false."
+            )
 
     def clear(self) -> None:
         """Reset the accumulation state for the next update."""
         self._micro_steps, self._num_restored = None, 0
+        self._is_reduced = self._lacks_micro_batch = False
         self._reset_sums()
 
     def _reset_sums(self) -> None:

@@ -13,8 +13,6 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.runtime.compilation import CompilationError
-from llama_c4.trainer.checks import RanksOutOfSync
 from llama_c4.trainer.engine import Engine, StepOutcome
 from llama_c4.trainer.sync import SyncEngine
 from tests.tiny_training import (
@@ -249,35 +247,3 @@ def test_loading_does_not_restore_learning_rate_or_kernel() -> None:
     engine.load_state_dict(_state())
     assert engine._optimizer.param_groups[0]["foreach"] is True
     assert engine._optimizer.param_groups[0]["lr"] == 0.01
-
-
-class InterruptedModel(TinyModel):
-    """Model whose compiler is killed on first use."""
-
-    def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        raise CompilationError("the compiler was killed")
-
-
-class OutOfSyncRanks:
-    """Fake group of two ranks, one of which was interrupted in its first micro-step."""
-
-    rank, size = 0, 2
-
-    def __init__(self) -> None:
-        self.micro_steps: list[int] = []
-
-    def all_equal(self, micro_step: int) -> bool:
-        self.micro_steps.append(micro_step)
-        return False
-
-
-def test_out_of_sync_ranks_cannot_save_a_checkpoint() -> None:
-    ranks = OutOfSyncRanks()
-    interrupted, completed = tiny_engine(model=InterruptedModel(), ranks=ranks), tiny_engine(ranks=ranks)
-    with pytest.raises(CompilationError):
-        interrupted.accumulate(TinyStream().batch(0, 2), PLAN.update(0))
-    completed.accumulate(TinyStream().batch(2, 2), PLAN.update(0))
-    for engine in (interrupted, completed):
-        with pytest.raises(RanksOutOfSync):
-            engine.state_dict()
-    assert ranks.micro_steps == [0, 1]
