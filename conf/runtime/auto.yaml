@@ -13,6 +13,8 @@ fit_micro_batch: true
 recompute: false
 batch_workers: auto
 processes: 1
+timeout_minutes: 10.0
+sync_every: 10
 threads: null
 allocator: auto
 mkl: auto

@@ -42,6 +42,7 @@ from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overri
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import derive_micro_batch_size
+from llama_c4.config.world import assume_world_size
 from llama_c4.config.yaml_io import parse_tree, read_tree, write_tree
 from llama_c4.log import get_logger
 
@@ -302,6 +303,7 @@ def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> R
     return restore_config(parse_tree(text, source=source), overrides)
 
 
+@assume_world_size(1)  # a stored run may have had other ranks than this process
 def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     """Apply value overrides to a run's saved settings, which may come from an older version, and validate them.
 

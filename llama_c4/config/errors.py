@@ -65,6 +65,10 @@ class DivergedError(TrainingError):
         super().__init__(message)
 
 
+class RankError(TrainingError):
+    """Another rank has failed, exited or stopped responding, or the ranks' weights differ."""
+
+
 class StoppedError(TrainingError):
     """Training was stopped early and saved a checkpoint; repeating the call resumes it. Exit code 75."""
 

@@ -17,6 +17,7 @@ from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedCon
 from llama_c4.config.validation.custom_rules import list_single_model_parts
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
+from llama_c4.config.world import world_size
 
 PER_RUN_OPTIM_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
 """The `optim` settings that may differ between the runs of a pack, if the optimizer has them."""
@@ -45,7 +46,7 @@ def compute_pack_key(config: RunConfig) -> str | None:
     is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
     # A worker derives a group's learning rate from its own, which therefore must not be 0.
     is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
-    is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
+    is_parallel = num_workers(config.topology) is not None or world_size(config.runtime) > 1
     if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None
     settings = flatten_keys(dataclasses.asdict(cast("Any", config)))

@@ -1125,7 +1125,15 @@ class RuntimeConfig:
     """
     processes: int = machine(gt=0, le=1024, before=1)
     """Number of data-parallel processes to start on this machine, each with one GPU or a share of the CPU cores. Not
-    needed with torchrun, which starts the processes itself and also supports multi-node training.
+    needed with torchrun or srun, which start the processes themselves and also support multi-node training.
+    """
+    timeout_minutes: float = machine(gt=0, le=1440, before=10.0, default=10.0)
+    """With several ranks, end the run if a rank does not respond or training makes no progress for this long.
+    Compilation, checkpoints and rank 0's measurements may take longer.
+    """
+    sync_every: int = machine(gt=0, before=10, default=10)
+    """Packed workers on several ranks wait for each other only after this many updates and at the end of an epoch.
+    Stops and recovery checkpoints happen there.
     """
     threads: int | None = machine(gt=0, le=1024)
     """Number of PyTorch CPU threads. null uses all cores available to the process."""

@@ -103,6 +103,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "runtime/device_and_precision.py",
         "runtime/torch_import.py",
         "runtime/torchrun_env.py",
+        "config/world.py",
         "runtime/process_state.py",
         "data/tokenization/document_encoder.py",
         "commands/completion.py",

@@ -140,6 +140,8 @@ def test_published_identities_are_stable(overrides: list[str], start: str) -> No
         (PACKED, ["topology.num_workers=8", "training.micro_batch_size=16"], ["topology.num_workers"]),
         (PACKED, ["topology.name=identity"], ["topology.name"]),
         (PACKED, ["optim.lr=[0.008,0.008,0.008,0.008]"], ["optim.lr"]),
+        (["topology=packed4_atc"], ["topology.local_steps=2"], ["topology.local_steps"]),
+        (["topology=diloco"], ["topology.outer.momentum=0.5"], ["topology.outer.momentum"]),
         (ADAPTIVE, ["topology.adaptive_consensus.p=2"], ["topology.adaptive_consensus.p"]),
         (ADAPTIVE, ["topology.adaptive_consensus.start_frac=0"], ["topology.adaptive_consensus.start_frac"]),
         (

@@ -50,6 +50,7 @@ from llama_c4.config.validation.worker_rules import (
     check_worker_evaluation,
     check_worker_streams,
 )
+from llama_c4.config.world import describe_world, find_process_conflict, world_size
 
 MAX_NAME_BYTES = 200
 # Key → (controlling key, enabling value, example). A key applies only if its controlling key has the enabling value.
@@ -322,7 +323,7 @@ def list_cuda_graph_obstacles(config: RunConfig) -> Iterator[str]:
         "runtime.deterministic=true needs one code path for all updates, but the first updates are never captured": (
             runtime.deterministic
         ),
-        f"CUDA graphs need a single process, but runtime.processes={runtime.processes}": runtime.processes > 1,
+        f"CUDA graphs need a single process, but the run has {describe_world(runtime)}": world_size(runtime) > 1,
         f"runtime.compile_mode={runtime.compile_mode} already uses CUDA graphs": has_compiler_graphs,
     }
     reasons |= {f"a replay would skip the Python code of {part}": True for part in list_single_model_parts(config)}
@@ -339,7 +340,9 @@ def check_cuda_graph(config: RunConfig) -> Iterator[str]:
 
 
 def check_data_parallel(config: RunConfig) -> Iterator[str]:
-    num_processes = config.runtime.processes
+    if conflict := find_process_conflict(config.runtime):
+        yield conflict
+    num_processes = world_size(config.runtime)
     if num_processes > 1 and isinstance(config.topology, PackedConfig):
         yield (
             f"runtime.processes={num_processes}: data parallelism does not support packed workers, which train in one "
