@@ -15,7 +15,8 @@ A bank is a parameter that stacks several matrices, [..., rows, columns]. Each o
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, cast
 
 import torch
@@ -23,9 +24,12 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from llama_c4.optim.base import GroupedParameter, check_optimizer_state
+from llama_c4.optim.combined import list_members
 from llama_c4.optim.gated_adam import gated_adam_
-from llama_c4.optim.muon_variants import MatrixRule
+from llama_c4.optim.muon_variants import MatrixRule, MatrixState
 from llama_c4.optim.orthogonalization import transpose_if_tall
+from llama_c4.optim.sharded_orthogonalization import orthogonalize_sharded_
+from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 
 MOMENT_KEYS = ("exp_avg", "exp_avg_sq")
 
@@ -35,7 +39,12 @@ class MatrixOptimizer(torch.optim.Optimizer):
 
     The state of a matrix or bank is `step` (int) plus the rule's tensors. Other parameters have the state of torch's
     AdamW: `step` (tensor), `exp_avg` and `exp_avg_sq`. Parameters without a gradient are skipped.
+
+    Attributes:
+        ranks: The ranks that share the orthogonalization. Only `shard_orthogonalization` sets it.
     """
+
+    ranks: Ranks = SINGLE_PROCESS
 
     def __init__(
         self,
@@ -71,8 +80,9 @@ class MatrixOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Apply one update to every parameter that has a gradient."""
-        for matrices in self._group_matrices():
-            self._update_matrices(matrices)
+        buckets = self._group_matrices()
+        for matrices, directions in zip(buckets, self._compute_directions(buckets), strict=True):
+            self._update_matrices(matrices, directions)
         for group in self.param_groups:
             if group["role"] == "adam":
                 self._step_gated_adam(group)
@@ -97,13 +107,21 @@ class MatrixOptimizer(torch.optim.Optimizer):
                 buckets.setdefault(key, []).append(GroupedParameter(p, group))
         return list(buckets.values())
 
-    def _update_matrices(self, matrices: list[GroupedParameter]) -> None:
-        params = [entry.parameter for entry in matrices]
-        states = [self.state[p] for p in params]
-        grads = [p.grad for p in params if p.grad is not None]
-        directions = self._rule.compute_directions(states[0]["step"], grads, states)
-        for entry, state, direction in zip(matrices, states, directions, strict=True):
-            p, group = entry.parameter, entry.group
+    def _compute_directions(self, buckets: list[list[GroupedParameter]]) -> Iterator[list[Tensor]]:
+        """Yield the update directions of each bucket. A single process computes them lazily, to save memory."""
+        rule, inputs = self._rule, list[tuple[list[Tensor], list[MatrixState]]]()
+        for matrices in buckets:
+            params = [entry.parameter for entry in matrices]
+            inputs.append(([p.grad for p in params if p.grad is not None], [self.state[p] for p in params]))
+        if self.ranks.size == 1 or not inputs:
+            return (rule.compute_directions(states[0]["step"], grads, states) for grads, states in inputs)
+        stacks = [rule.compute_stack(states[0]["step"], grads, states) for grads, states in inputs]
+        orthogonalize_sharded_(stacks, rule.orthogonalize, self.ranks)
+        return (rule.finish_directions(u, grads, states) for u, (grads, states) in zip(stacks, inputs, strict=True))
+
+    def _update_matrices(self, matrices: list[GroupedParameter], directions: Sequence[Tensor]) -> None:
+        for entry, direction in zip(matrices, directions, strict=True):
+            p, group, state = entry.parameter, entry.group, self.state[entry.parameter]
             lr, lr_ratio = group["lr"], group["lr_ratio"]
             eta = lr * lr_ratio * self._shape_factor(p, group)
             mask = self._rule.decay_mask(p, direction, state)
@@ -185,6 +203,23 @@ class MatrixOptimizer(torch.optim.Optimizer):
         if entry.group["role"] == "matrix":
             return self._rule.shapes(entry.parameter)
         return dict.fromkeys(MOMENT_KEYS, tuple(entry.parameter.shape))
+
+
+@contextmanager
+def shard_orthogonalization(optimizer: torch.optim.Optimizer, ranks: Ranks) -> Iterator[None]:
+    """Split the orthogonalization of the enclosed steps across ranks. Other kinds of optimizer are unaffected.
+
+    Inside the context, `step` is a collective: all ranks must call it with the same gradients. Outside the context,
+    any rank can step or copy the optimizer without the other ranks.
+    """
+    members = [member for member in list_members(optimizer) if isinstance(member, MatrixOptimizer)]
+    for member in members:
+        member.ranks = ranks
+    try:
+        yield
+    finally:
+        for member in members:
+            del member.ranks
 
 
 def _subtract(p: Tensor, x: Tensor, factor: float | Tensor) -> None:

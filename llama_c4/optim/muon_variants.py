@@ -22,6 +22,7 @@ from llama_c4.optim.orthogonalization import (
     ANVIL_COEFFICIENTS,
     NEWTON_SCHULZ,
     POLAR_EXPRESS,
+    Coefficients,
     frobenius_norm,
     normalize_frobenius,
     orthogonalize,
@@ -39,15 +40,19 @@ margin because of rounding.
 
 
 class MatrixRule(Protocol):
-    """A rule that computes update directions for matrices.
+    """A rule that computes update directions for matrices: momentum, orthogonalization, then normalization.
 
     Attributes:
         semantics: Name and version of the rule. A state that was saved with a different value cannot be loaded.
         scales_decay_by_step_size: If True, weight decay is lr · η · wd with step size η, instead of lr · wd.
+        coefficients: The steps of the orthogonalization.
+        matmul_dtype: The value of `optim.orthogonalize_in`.
     """
 
     semantics: str
     scales_decay_by_step_size: bool
+    coefficients: Sequence[Coefficients]
+    matmul_dtype: str
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         """Return the shape of each state tensor of a parameter, by key."""
@@ -60,12 +65,23 @@ class MatrixRule(Protocol):
             grads: Gradients whose shapes are equal up to transposition.
             states: State of each matrix, with the keys of `shapes`.
         """
+        return self.finish_directions(self.orthogonalize(self.compute_stack(step, grads, states)), grads, states)
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> Tensor:
+        """Update the momenta, and return the matrices to orthogonalize: [k, s, l] with singular values below 1."""
+
+    def orthogonalize(self, x: Tensor) -> Tensor:
+        """Orthogonalize each matrix of a stack independently: [k, s, l] → [k, s, l]."""
+        return orthogonalize(x, self.coefficients, dtype=torch.bfloat16 if self.matmul_dtype == "bfloat16" else x.dtype)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+        """Turn the orthogonalized stack u, [k, s, l], into one direction per gradient. Updates `states` in place."""
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         """Return a mask of the elements that weight decay applies to, or None if it applies to all."""
 
 
-class Muon:
+class Muon(MatrixRule):
     """Muon: Newton-Schulz orthogonalization of v / ‖v‖, with m ← μm + (1−μ)g and Nesterov momentum v = (1−μ)g + μm.
 
     Source: Jordan et al. 2024; torch.optim.Muon.
@@ -75,23 +91,25 @@ class Muon:
     scales_decay_by_step_size = False
 
     def __init__(self, config: MuonConfig) -> None:
-        self._momentum, self._dtype = config.momentum, config.orthogonalize_in
-        self._coefficients = (NEWTON_SCHULZ,) * config.ns_steps
+        self._momentum, self.matmul_dtype = config.momentum, config.orthogonalize_in
+        self.coefficients = (NEWTON_SCHULZ,) * config.ns_steps
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape)}
 
-    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> Tensor:
         nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], self._momentum)
         x = _stack(nesterov)
-        x = x / frobenius_norm(x).clamp(min=1e-7)
-        return _unstack(orthogonalize(x, self._coefficients, dtype=_resolve_dtype(self._dtype, x)), grads)
+        return x / frobenius_norm(x).clamp(min=1e-7)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+        return _unstack(u, grads)
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return None
 
 
-class NorMuon:
+class NorMuon(MatrixRule):
     """NorMuon: Muon with Polar Express orthogonalization, then second-moment normalization along the longer side.
 
     The rows of a tall matrix, or the columns of a wide matrix, are normalized. Their second moments are stored under
@@ -100,26 +118,27 @@ class NorMuon:
     """
 
     def __init__(self, config: NorMuonConfig) -> None:
-        self._config = config
+        self._config, self.coefficients, self.matmul_dtype = config, POLAR_EXPRESS, config.orthogonalize_in
         self.semantics = f"normuon/{config.decay_version}"
         self.scales_decay_by_step_size = config.decay_version == 2
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape), "lane_energy": _second_moment_shape(p, longer=True)}
 
-    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> Tensor:
         nesterov = _nesterov_momentum(
             grads, [state["momentum"] for state in states], compute_momentum(step, self._config)
         )
-        x = normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
-        u = orthogonalize(x, POLAR_EXPRESS, dtype=_resolve_dtype(self._config.orthogonalize_in, x))
+        return normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         return _unstack(normalize_by_second_moment(u, states, grads, dim=-2, beta=self._config.beta2), grads)
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return direction * x >= 0
 
 
-class Anvil:
+class Anvil(MatrixRule):
     """ANVIL: six orthogonalization steps on a blend of two momenta, followed by NorMuon's normalization.
 
     v = (1−μ)g + μ(w · fast + (1−w) slow), where `fast` and `slow` are exponential moving averages of g with separate β,
@@ -129,7 +148,7 @@ class Anvil:
     """
 
     def __init__(self, config: AnvilConfig | SpeedrunOptimConfig) -> None:
-        self._config = config
+        self._config, self.coefficients, self.matmul_dtype = config, ANVIL_COEFFICIENTS, config.orthogonalize_in
         version = config.version if isinstance(config, AnvilConfig) else 3
         self.semantics = f"anvil/{version}" if isinstance(config, AnvilConfig) else "speedrun/1"
         self.scales_decay_by_step_size = self._normalizes_longer_side = version == 3
@@ -138,7 +157,7 @@ class Anvil:
         moment_shape = _second_moment_shape(p, longer=self._normalizes_longer_side)
         return {"fast": tuple(p.shape), "slow": tuple(p.shape), "lane_energy": moment_shape}
 
-    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> Tensor:
         config, mu = self._config, compute_momentum(step, self._config)
         is_engaged = config.engage_step is not None and step >= config.engage_step
         fast_weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
@@ -146,11 +165,11 @@ class Anvil:
         torch._foreach_lerp_(fast, list(grads), 1 - fast_beta)
         torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
         nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, fast_weight), mu)
-        margin = ANVIL_MARGINS[config.orthogonalize_in]
-        x = normalize_frobenius(_stack(nesterov), margin=margin, eps=1e-6)
-        u = orthogonalize(x, ANVIL_COEFFICIENTS, dtype=_resolve_dtype(config.orthogonalize_in, x))
+        return normalize_frobenius(_stack(nesterov), margin=ANVIL_MARGINS[self.matmul_dtype], eps=1e-6)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         dim = -2 if self._normalizes_longer_side else -1
-        return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=config.beta2), grads)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=self._config.beta2), grads)
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return state["slow"] * x >= 0
@@ -222,7 +241,3 @@ def _unstack(stack: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
         transpose_if_tall(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix)
         for x, matrix in zip(per_parameter, matrices, strict=True)
     ]
-
-
-def _resolve_dtype(name: str, x: Tensor) -> torch.dtype:
-    return torch.bfloat16 if name == "bfloat16" else x.dtype

@@ -26,10 +26,11 @@ from llama_c4.checkpoint.format import CorruptCheckpointError
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed import SINGLE_PROCESS
 from llama_c4.runtime.torch_modes import preserve_buffers
 from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
-from llama_c4.trainer.gradient_accumulators import Accumulator
+from llama_c4.trainer.gradient_accumulators import Accumulator, FixedPointSum
 from llama_c4.trainer.micro_batch_records import MicroBatchRecords
 from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
 from llama_c4.trainer.optimizer_step import SingleModelEngine, get_active_observer
@@ -71,6 +72,9 @@ class FullBatchEngine(SingleModelEngine):
         self._buffer_broadcast = BufferBroadcast(model, runtime.ranks)
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
         self.micro_batches = MicroBatchRecords(num_micro_batches, device=runtime.device)
+        if isinstance(accumulator, FixedPointSum):
+            # A batched matmul may round differently for another number of matrices, and so for another world size.
+            self._step_ranks = SINGLE_PROCESS
 
     def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return a micro-batch's loss sum and gradients (None for unused parameters), valid until the next call.
