@@ -33,15 +33,18 @@ class DivergenceCheck:
             None if the check is not deferred.
     """
 
-    def __init__(self, runtime: Runtime, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, runtime: Runtime, optimizer: torch.optim.Optimizer, *, is_replicated: bool = False) -> None:
         """Choose between immediate and deferred checks.
 
         Args:
-            runtime: Checks are deferred only on an asynchronous device with a single rank. Multiple ranks synchronize
-                in every update anyway.
+            runtime: Checks are deferred only on an asynchronous device.
             optimizer: Checks are deferred only for torch's fused AdamW, which can skip a step on the device.
+            is_replicated: True if all ranks check the same all-reduced values, and therefore skip the same steps.
+                Otherwise, checks are deferred only in a single process.
         """
-        is_deferred = runtime.is_asynchronous and runtime.ranks.size == 1 and is_fused_adamw(optimizer)
+        is_consistent = is_replicated or runtime.ranks.size == 1
+        is_deferred = runtime.is_asynchronous and is_consistent and is_fused_adamw(optimizer)
+        self._is_rank_zero = runtime.ranks.is_rank_zero
         self.skip = torch.zeros((), dtype=torch.float32, device=runtime.device) if is_deferred else None
         self._pending: list[PendingUpdate] = []
 
@@ -63,8 +66,12 @@ class DivergenceCheck:
     def defer(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
         """Queue an update for `raise_if_diverged`. The device must already have updated `skip` for it."""
         self._pending.append((update, lrs, torch.stack((loss, norm)).view(2, -1)))
-        if len(self._pending) == MAX_PENDING_UPDATES:
+        if len(self._pending) < MAX_PENDING_UPDATES:
+            return
+        if self._is_rank_zero:
             self.raise_if_diverged()
+        else:  # rank 0 has the same values, and must be the first to raise so that it records the run as diverged
+            self._pending = []
 
     @contextmanager
     def discard_deferred(self) -> Iterator[None]:
