@@ -28,6 +28,7 @@ class Outcome:
     details: Callable[[], dict[str, Any]] = dict
     diverged: Mapping[int, str] = field(default_factory=dict)
     communication: Communication | None = None
+    seconds: tuple[float, float] | None = None
 
 
 def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> Outcome:

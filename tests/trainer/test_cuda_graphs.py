@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.config.schema import OuterConfig
 from llama_c4.config.validation.rules import list_cuda_graph_obstacles
 from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
@@ -63,14 +64,16 @@ def sync_engine(engine_class: Any = SyncEngine, device: str = "cpu", optim: Any 
     return llama_engine(model, optim or adamw(grad_clip=0.5), kernel=kernel, kind=engine_class, **runtime)
 
 
-def workers(name: str = "one_peer_exponential", scheme: Any = "awc", **settings: Any) -> Callable[..., Any]:
+def workers(
+    name: str = "one_peer_exponential", scheme: Any = "awc", rounds: Any = None, **settings: Any
+) -> Callable[..., Any]:
     """Return a factory for engines with eight workers, whose exponential graph has a cycle of three rounds."""
 
     def build_engine(engine_class: Any = PackedEngine, device: str = "cpu") -> Any:
         model = packed_llama(8, seed=range(8), dtype=torch.float32).to(device)
         optim = adamw(grad_clip=0.5, lr=(0.5, *[0.25] * 7))
         runtime = {"precision": "float32", "is_asynchronous": True, "device": torch.device(device)}
-        topology = packed_config(name, 8, scheme=scheme)
+        topology = packed_config(name, 8, scheme=scheme, **(rounds or {}))
         return packed_engine(model, topology, optim=optim, kernel="fused", kind=engine_class, **settings, **runtime)
 
     return build_engine
@@ -159,6 +162,16 @@ def test_graphed_run_matches_eager_run_bitwise(run: str) -> None:
     resumed = build(partial(engine_class, record=FakeCapture()))
     train(resumed, reloaded_in=11)
     assert bitwise_equal(resumed.state_dict(), plain.state_dict())
+
+
+@pytest.mark.slow
+def test_local_steps_and_each_mixing_matrix_have_separate_graphs() -> None:
+    rounds = {"local_steps": 2, "outer": OuterConfig(lr=0.7, momentum=0.9)}
+    build = workers("one_peer_ring", "atc", rounds, num_updates=PLAN.num_updates)
+    engine, plain = build(partial(GraphedPackedEngine, record=(replays := FakeCapture()))), build()
+    assert train(engine) == train(plain)
+    assert bitwise_equal(engine.state_dict(), plain.state_dict())
+    assert replays.count > NUM_FULL_UPDATES / 2  # so some replays mixed
 
 
 def test_lane_state_includes_queued_micro_step() -> None:

@@ -23,6 +23,9 @@ COMMANDS = [
     ["topology=packed8_awc", "topology.name=complete", "optim.beta1=[0,0.1,0.2,0.3,0.4,0.5,0.6,0.7]"],
     ["topology=packed4_atc", "topology.num_workers=2", "training.micro_batch_size=64", "evaluation.per_worker=true"],
     ["topology=adaptive_consensus", "topology.adaptive_consensus.p=0"],
+    ["topology=diloco", "topology.outer=null"],
+    ["topology=identity", "topology.scheme=atc", "topology.outer={lr:1,momentum:0.5}"],
+    ["topology=packed8_awc", "topology.scheme=atc", "topology.outer.lr=1", "topology.outer.momentum=0"],
     ["topology=packed4_atc", "topology.adaptive_consensus={start_frac:0,p:2}", "optim.grad_clip=[1,null,1,1]"],
     ["topology=packed4_awc", "topology.name=matrix", "topology.matrix_file=some/w.json"],
     ["topology=identity", "topology.streams=separate", "runtime.seed=[1,2,3,4]", "optim=accum_adamw"],
@@ -46,7 +49,9 @@ def test_model_size_defaults_are_omitted() -> None:
     ]
 
 
-@pytest.mark.parametrize("topology", ["packed4_awc", "packed4_atc", "packed8_awc", "adaptive_consensus", "identity"])
+@pytest.mark.parametrize(
+    "topology", ["packed4_awc", "packed4_atc", "packed8_awc", "adaptive_consensus", "identity", "diloco"]
+)
 def test_topology_defaults_are_omitted(topology: str) -> None:
     overrides = to_overrides(compose_config([f"topology={topology}"]))
     assert overrides[-1] == f"topology={topology}"

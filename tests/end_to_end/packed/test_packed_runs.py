@@ -327,8 +327,8 @@ def test_nonexistent_worker_is_rejected(
 
 COMMON_FIGURES = ["grad_norm", "loss", "loss_last_half", "lr", "rate"]
 EXTRA_FIGURES = {
-    "awc": ["consensus_distance", "mixing_gamma", "worker_loss"],
-    "atc": ["consensus_distance", "worker_loss"],  # it always mixes fully
+    "awc": ["consensus_distance", "loss_communication", "mixing_gamma", "worker_loss"],
+    "atc": ["consensus_distance", "loss_communication", "worker_loss"],  # it always mixes fully
     "separate": ["consensus_distance", "worker_loss"],
 }
 
