@@ -23,6 +23,7 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_data_shards, num_workers, should_batch_workers, should_compile
+from llama_c4.config.world import world_size
 from llama_c4.model.accounting import (
     choose_loss,
     estimate_additional_memory_bytes,
@@ -182,12 +183,13 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
         loss=resolve_loss_backend(config, device_type),
         device_type=device_type,
         compiled=should_compile(config.runtime, device_type),
-        num_workers=num_workers(config.topology) or 1,
+        num_workers=_count_rank_workers(config),
         batch_workers=should_batch_workers(config.runtime, device_type),
         recompute=config.runtime.recompute,
     )
     training_bytes += estimate_additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
-    training_bytes += (num_workers(config.topology) or 1) * estimate_outer_state_bytes(config)
+    training_bytes += _count_rank_workers(config) * estimate_outer_state_bytes(config)
+    training_bytes += _count_exchange_rows(config) * (8 if precision == "float64" else 4) * num_parameters(config.model)
     return max(training_bytes, estimate_validation_memory(config, device_type, batch_size=1))
 
 
@@ -195,7 +197,7 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
     """Estimate the peak tensor memory of a validation with this batch size, training state included."""
     precision = _assume_precision(config, device_type)
     state_bytes = estimate_additional_memory_bytes(config.model, config.trainer, (), precision=precision)
-    state_bytes += (num_workers(config.topology) or 1) * estimate_outer_state_bytes(config)
+    state_bytes += _count_rank_workers(config) * estimate_outer_state_bytes(config)
     return state_bytes + estimate_evaluation_bytes(
         config.model,
         batch_size=batch_size,
@@ -203,8 +205,25 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
         precision=precision,
         loss=resolve_loss_backend(config, device_type),
         device_type=device_type,
-        num_workers=num_workers(config.topology) or 1,
+        num_workers=_count_rank_workers(config),
     )
+
+
+def _count_rank_workers(config: RunConfig) -> int:
+    """Count the packed workers of one rank, or 1 for a single model."""
+    return max(1, (num_workers(config.topology) or 1) // world_size(config.runtime))
+
+
+def _count_exchange_rows(config: RunConfig) -> int:
+    """Bound the number of models that a rank with packed workers receives in one update."""
+    topology, rank_workers = config.topology, _count_rank_workers(config)
+    if not isinstance(topology, PackedConfig) or world_size(config.runtime) == 1 or topology.name == "identity":
+        return 0
+    if topology.name == "complete":  # the buffer of the all-reduce
+        return 1
+    total = topology.num_workers
+    peers = {"static_ring": 2, "static_exponential": (total - 1).bit_length(), "matrix": total}.get(topology.name, 1)
+    return min(total - rank_workers, rank_workers * peers)
 
 
 def _assume_precision(config: RunConfig, device_type: str) -> Literal["float32", "bfloat16", "float64"]:
