@@ -1,4 +1,4 @@
-# Settings shared by all packed topologies: N local models in one process that average their parameters by gossip.
+# Settings shared by all packed topologies: N local models that average their parameters by gossip.
 name: one_peer_exponential
 scheme: awc
 streams: split

@@ -146,8 +146,8 @@ PLOTS = (
         "Consensus distance",
         "distance from the mean",
         "Root mean square distance of the packed workers' parameters from their mean, after the last update of each "
-        "logging window. Log axis.",
-        (Layer("train", "consensus_distance"),),
+        "logging window (line) and of each epoch (markers). Log axis.",
+        (Layer("train", "consensus_distance"), Layer("consensus", "consensus_distance", marker_size=4, alpha=1.0)),
         log=True,
         is_optional=True,
     ),
