@@ -15,6 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.data.batch import Batch
+from llama_c4.runtime.distributed import Ranks
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress
 from tests.metrics.runs import MiniLogger
@@ -22,6 +23,7 @@ from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, weights
 from tests.trainer.recorders import Recorder
+from tests.warm_start import WarmStart
 
 PLAN = tiny_plan(total_tokens=320, epoch_tokens=320)  # 20 updates of 4 blocks
 HOST_READS = {Tensor.tolist, Tensor.item, Tensor.cpu, Tensor.numpy}
@@ -158,3 +160,24 @@ def test_undetected_divergence_is_never_checkpointed() -> None:
             checkpoints=loop, logger=loop, probes=[], stop=loop,
         )  # fmt: skip
     assert loop.saved == []
+
+
+def diverge_in_second_update(ranks: Ranks) -> tuple[str, bool]:
+    """Give only the last rank an infinite loss. Return the deferred error, and whether the weights were kept."""
+    engine = sync_engine(is_asynchronous=True, ranks=ranks)
+    train_on(engine, 0)
+    before, loss_function = weights(engine.model), engine.loss_function
+    if ranks.rank == ranks.size - 1:
+        engine.loss_function = lambda tokens, targets: math.inf * loss_function(tokens, targets)
+    train_on(engine, 1)
+    engine.loss_function = loss_function
+    outcome = train_on(engine, 2)
+    with pytest.raises(DivergedError) as error:
+        outcome.check()
+    return str(error.value), bitwise_equal(weights(engine.model), before)
+
+
+@pytest.mark.slow
+def test_all_ranks_defer_the_check_and_skip_the_same_steps(warm: WarmStart) -> None:
+    first, second = warm.call_on_ranks(2, diverge_in_second_update)
+    assert first == second and "update 2 is not finite" in first[0] and first[1]
