@@ -3,9 +3,9 @@ account: null
 partition: null
 qos: null
 constraint: null
-gpus: null
-cpus: null
-mem: null
+gpus: null  # per node, with one rank each
+cpus: null  # per task
+mem: null  # per node
 time: null
 signal_seconds: 120
 restarts: 100
@@ -23,7 +23,7 @@ cpus_per_gpu: null
 mem_per_cpu: null
 mem_per_gpu: null
 nodes: 1
-tasks_per_node: 1
+tasks_per_node: 1  # ranks per node; 1 means one per GPU
 max_num_timeout: null
 name: null
 comment: null

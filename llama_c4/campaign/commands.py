@@ -74,7 +74,12 @@ def run_campaign(
     num_jobs = {stage: definition.max_runs(stage) for stage in definition.stages}
     device = predict_device(is_local=cluster.is_local, gpus=stages[0].resources.num_gpus)
     stage_forecasts = forecast_stages(
-        num_jobs, candidates, user_rates=parse_rates(rates), history=read_throughputs(outputs), device=device
+        num_jobs,
+        candidates,
+        user_rates=parse_rates(rates),
+        history=read_throughputs(outputs),
+        device=device,
+        stages=stages,
     )
     show = print if dry_run else logger.info  # the forecast is the result of a dry run
     show(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}")

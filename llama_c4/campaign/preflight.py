@@ -31,6 +31,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
     check_data,
     forecast_stages,
     format_forecast,
+    list_configs,
     parse_rates,
     predict_device,
     read_throughputs,
@@ -92,6 +93,10 @@ class Workload:
     def configs(self) -> list[RunConfig]:
         return [run.config for runs in self.runs.values() for run in runs]
 
+    def list_configs(self, stage: str) -> list[RunConfig]:
+        """List a stage's configs, with the number of ranks that its jobs provide."""
+        return list_configs(self.runs[stage], stage, self.stages)
+
 
 def run_preflight(
     args: Sequence[str],
@@ -148,10 +153,11 @@ def run_preflight(
         if workload.is_local
         else skip_benchmark_lookup,
         trunks=workload.trunks,
+        stages=workload.stages,
     )
     if workload.is_local:
         stage_forecasts = [
-            _refine_memory_forecast(forecast, workload.runs[forecast.stage]) for forecast in stage_forecasts
+            _refine_memory_forecast(forecast, workload.list_configs(forecast.stage)) for forecast in stage_forecasts
         ]
     free_bytes = _read_free_bytes(run_folder(workload.configs[0]))
     print(f"{format_forecast(stage_forecasts)}\nfree disk space: {formatting.format_memory(free_bytes)}")
@@ -168,10 +174,10 @@ def run_preflight(
     return 0
 
 
-def _refine_memory_forecast(forecast: Forecast, runs: Sequence[ForecastRun]) -> Forecast:
+def _refine_memory_forecast(forecast: Forecast, configs: Sequence[RunConfig]) -> Forecast:
     """Re-estimate the memory with the settings that the runs would auto-select on this GPU, and log those settings."""
     try:
-        setups = [set_up_run(run.config) for run in runs]
+        setups = [set_up_run(config) for config in configs]
     except ConfigError:  # the startup check reports it
         return forecast
     if any(runtime.device.type != "cuda" for _, runtime in setups):
@@ -277,8 +283,8 @@ def _check_runs(workload: Workload, check_run: RunCheck) -> list[str]:
     labelled_errors = [
         (f"{stage}: {run.label}", message)
         for stage, runs in workload.runs.items()
-        for run in runs
-        for message in check_run(run.config)
+        for run, config in zip(runs, workload.list_configs(stage), strict=True)
+        for message in check_run(config)
     ]
     num_runs = len(workload.configs)
     return (

@@ -2,9 +2,9 @@
 
 For training jobs, the sources from lowest to highest precedence are: the launcher's files, the campaign's `resources`,
 the stage's `resources`, the command line. Each source is read into a `Layer` (field → setting). Selection jobs, which
-only rank results, inherit the launcher's settings except the GPU, CPU, memory and time requests; the campaign's
-`select_resources` takes precedence. The merged settings are stored with the campaign, so `llama-c4 resume` does not
-need the launcher's files.
+only rank results, inherit the launcher's settings except the node, task, GPU, CPU, memory and time requests; the
+campaign's `select_resources` takes precedence. The merged settings are stored with the campaign, so `llama-c4 resume`
+does not need the launcher's files.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP, LauncherSet
 from llama_c4.launch.settings.resources import (
     ADDITIONAL_PARAMETERS,
     Layer,
+    Setting,
     build_resources,
     check_keys,
     dump_layer,
@@ -38,11 +39,24 @@ from llama_c4.launch.settings.resources import (
     merge_layers,
     read_layer,
 )
-from llama_c4.launch.settings.schema import warn_about_idle_gpus
+from llama_c4.launch.settings.world_size import LAYOUT_FIELDS, assign_ranks, check_single_submitter, check_single_task
 from llama_c4.launch.stages import Stage
 from llama_c4.run.hydra.settings import is_job_setting
 
-TRAINING_ONLY = ("gpu", "gres", "tres", "cpus", "mincpus", "mem", "time", "exclusive", "max_num_timeout")
+TRAINING_ONLY = (
+    "gpu",
+    "gres",
+    "tres",
+    "cpus",
+    "mincpus",
+    "mem",
+    "time",
+    "exclusive",
+    "max_num_timeout",
+    "nodes",
+    "tasks",
+    "ntasks",
+)
 """Prefixes of the fields and the sbatch and srun options that selection jobs do not inherit."""
 
 
@@ -105,6 +119,17 @@ def configure_campaign(
         )
     layers = _merge_resources(definition, backend, launchers)
     resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
+    check_single_submitter("the same campaign")
+    check_single_task(resources[SELECTION_JOB_PREFIX], "selection jobs")
+    for name, runs in candidates.items():
+        try:
+            assigned = assign_ranks(backend, resources[name], runs)
+        except ConfigError as error:
+            raise ConfigError(*(f"stages.{name}: {message}" for message in error.messages)) from error
+        for field in LAYOUT_FIELDS:
+            if (value := getattr(assigned, field)) != getattr(resources[name], field):
+                layers[name][field] = Setting(field, value, value)
+        resources[name] = assigned
     definition = _store_resources(definition, layers)
     # Same values as the stored resources, but these also record how the user wrote each setting, for error messages.
     stages = [  # `STAGE@N` names a later round of seeds of STAGE, and gets that stage's resources
@@ -114,8 +139,6 @@ def configure_campaign(
         for stage in build_stages(definition, on=backend)
     ]
     warn_about_directories(config, f"the campaign writes to {folder} (see --folder)")
-    for name, runs in candidates.items():
-        warn_about_idle_gpus(resources[name], [run.config for run in runs])
     return ConfiguredCampaign(definition, folder, backend, candidates, stages)
 
 

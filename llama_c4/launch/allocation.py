@@ -12,11 +12,11 @@ CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 ANY_ARCHITECTURE = "any"
 
 
-def read_allocated_cores(environ: Mapping[str, str]) -> int | None:
+def read_allocated_cores(environ: Mapping[str, str], tasks_on_node: int = 1) -> int | None:
     """Return the number of cores that SLURM allocated to this process, or None if it is unknown."""
-    for name in ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):
+    for name, num_sharing in (("SLURM_CPUS_PER_TASK", 1), ("SLURM_CPUS_ON_NODE", tasks_on_node)):
         if environ.get(name, "").isdigit():
-            return int(environ[name])
+            return max(1, int(environ[name]) // num_sharing)
     return None
 
 

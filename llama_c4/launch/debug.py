@@ -11,6 +11,7 @@ from pathlib import Path
 
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses
 from llama_c4.launch.job import begin, perform
+from llama_c4.launch.local_gpus import check_gpu_requests, list_visible_gpus
 from llama_c4.launch.paths import SlotPaths
 from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
 from llama_c4.log import get_logger
@@ -24,7 +25,9 @@ class DebugCluster:
     is_local = True
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
-        return []
+        """Check the GPU requests. Without any GPU, the ranks of a job that requests some run on the CPU."""
+        num_gpus = len(list_visible_gpus())
+        return check_gpu_requests(stages, num_gpus) if num_gpus else []
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
         enqueue(folder, stages, cluster="debug", is_alive=_is_alive)

@@ -3,6 +3,9 @@
 A job is identified by its folder, its stage (job array) and its slot (its index in the stage). SLURM starts
 `slurm_job`; the local launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of training: 0 for
 success, 1 or 2 for failure, and 75 (a signal or deadline) or 130 (Ctrl-C) if the job was stopped and can resume.
+
+A SLURM job with several ranks calls `slurm_job` once per rank. Only rank 0 writes the job's record and requeues it. A
+local job is one process, which spawns its other ranks.
 """
 
 from __future__ import annotations
@@ -10,12 +13,17 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
+import socket
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.world import read_rank_info
 from llama_c4.launch.allocation import limit_threads, read_allocated_cores
-from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, was_cancelled
+from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, read_submission, run_job_function, was_cancelled
+from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import SlotPaths, read_record
 from llama_c4.launch.slurm.requeue import read_restart_count, record_timeout_and_check_limit, requeue
 from llama_c4.launch.stages import SUCCESSFUL_STATES
@@ -26,6 +34,9 @@ from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 from llama_c4.runtime.torch_import import fast_torch_import
 
 logger = get_logger(__name__)
+
+ERROR_DELAY_SECONDS = 30.0
+"""Time that a failed rank gives rank 0 to record the failure and end the job."""
 
 
 def train_slot(folder: Path, stage: str, slot: int) -> None:
@@ -40,8 +51,19 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
     from llama_c4.run.hydra.job import run_hydra_job
 
     paths = SlotPaths(folder, stage, slot)
-    job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"])
-    if (record := read_record(paths)) is not None:
+    submission = find_latest_submission(read_manifest(folder), stage, slot)
+    num_tasks = 1 if submission is None else submission.resources.num_tasks
+    is_srun_rank = num_tasks > 1 and submission is not None and submission.cluster == "slurm"
+    if is_srun_rank and (size := read_rank_info().size) != num_tasks:
+        raise ConfigError(
+            f"the job has {num_tasks} tasks, but its environment sets the world size to {size}. Do not set RANK and "
+            "WORLD_SIZE in the launcher's setup, environment or python."
+        )
+    overrides = [f"runtime.processes={num_tasks}"] if num_tasks > 1 and not is_srun_rank else []
+    job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"], overrides)
+    if is_srun_rank:  # rank 0 may not have written the record yet
+        job = dataclasses.replace(job, scheduler_id=_read_job_id())
+    elif (record := read_record(paths)) is not None:
         job = dataclasses.replace(job, scheduler_id=record.job)
 
     def train() -> int:
@@ -66,28 +88,59 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     Raises:
         SystemExit: The job did not succeed.
     """
-    _catch_stop_signals()
-    environ = os.environ
-    job_id = environ["SLURM_JOB_ID"]
-    array_id = environ.get("SLURM_ARRAY_JOB_ID")
-    task_id = job_id if array_id is None else f"{array_id}_{environ['SLURM_ARRAY_TASK_ID']}"
-    paths = SlotPaths(Path(folder), stage, slot)
+    stop = _catch_stop_signals()
+    task_id, paths = _read_job_id(), SlotPaths(Path(folder), stage, slot)
+    submission = read_submission(paths)
+    limit_threads(read_allocated_cores(os.environ, submission.resources.tasks_per_node or 1), os.environ)
+    if submission.resources.num_tasks > 1 and os.environ["SLURM_PROCID"] != "0":
+        _run_follower(paths, submission, task_id, stop)
+        return
     _redirect_output(paths.log)
-    previous_record = read_record(paths)
-    if previous_record is not None and previous_record.job == task_id and previous_record.state in SUCCESSFUL_STATES:
+    if _has_succeeded(paths, task_id):
         # SLURM 24 restarts a job that was preempted with a grace period, even if the job then ran to completion.
         logger.info("SLURM restarted this job, but it is already finished")
         return
     attempt = begin(Path(folder), stage, slot, job=task_id)
     _log_attempt(attempt)
-    limit_threads(read_allocated_cores(environ), os.environ)
-    restarts, max_restarts = read_restart_count(environ), attempt.submission.resources.restarts or 0
+    restarts, max_restarts = read_restart_count(os.environ), attempt.submission.resources.restarts or 0
     # `perform` runs the job's function.
     result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
     attempt.write_result(result)
     if result.state == "stopped":
         result = _requeue_or_fail(attempt, result, task_id, restarts=restarts, max_restarts=max_restarts)
     _exit_with(result)
+
+
+def _run_follower(paths: SlotPaths, submission: Submission, job_id: str, stop: StopRequest) -> None:
+    """Run a rank other than 0. It reads the same files as rank 0, so it skips the same jobs instead of waiting for it.
+
+    srun ends all ranks once any exits with an error. This rank therefore exits with 0 after a stop, and after a failure
+    gives rank 0 time to record the outcome.
+    """
+    if _has_succeeded(paths, job_id) or read_restart_count(os.environ) > (submission.resources.restarts or 0):
+        return
+    result = run_job_function(paths, submission)
+    if result.state != "failed":
+        return
+    deadline = time.monotonic() + ERROR_DELAY_SECONDS
+    while not stop.requested and time.monotonic() < deadline:  # srun sends SIGTERM once rank 0 has failed
+        time.sleep(0.1)
+    if stop.requested or _has_succeeded(paths, job_id):
+        return
+    _redirect_output(paths.log)
+    logger.error(f"rank {os.environ['SLURM_PROCID']} on {socket.gethostname()} failed: {result.reason}")
+    _exit_with(result)
+
+
+def _read_job_id() -> str:
+    """Read the SLURM job's id, which is `<array_id>_<task_id>` for an array task."""
+    array_id = os.environ.get("SLURM_ARRAY_JOB_ID")
+    return os.environ["SLURM_JOB_ID"] if array_id is None else f"{array_id}_{os.environ['SLURM_ARRAY_TASK_ID']}"
+
+
+def _has_succeeded(paths: SlotPaths, job_id: str) -> bool:
+    record = read_record(paths)
+    return record is not None and record.job == job_id and record.state in SUCCESSFUL_STATES
 
 
 def _requeue_or_fail(
@@ -136,13 +189,13 @@ def main(argv: Sequence[str] | None = None) -> None:
     _exit_with(result)
 
 
-def _catch_stop_signals() -> None:
+def _catch_stop_signals() -> StopRequest:
     """Catch stop signals for the rest of the process's life.
 
     A signal that arrives before training takes effect once training starts. A later signal must not kill the process
     while it exits.
     """
-    StopRequest().__enter__()
+    return StopRequest().__enter__()
 
 
 def _redirect_output(path: Path) -> None:

@@ -67,10 +67,7 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
         CheckpointError: The manifest has no submission of this job.
     """
     paths = SlotPaths(Path(folder), stage, slot)
-    submission = find_latest_submission(read_manifest(paths.folder), stage, slot)
-    if submission is None:
-        raise CheckpointError(f"{folder}: the manifest has no job {slot} of stage {stage}. Submit it first.")
-    previous_record = read_record(paths)
+    submission, previous_record = read_submission(paths), read_record(paths)
     record = SlotRecord(
         state="running",
         submission=submission.name,
@@ -85,6 +82,16 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
     return Attempt(paths, submission, record)
 
 
+def read_submission(paths: SlotPaths) -> Submission:
+    """Read a job's latest submission. Raises CheckpointError if the manifest has none."""
+    submission = find_latest_submission(read_manifest(paths.folder), paths.stage, paths.slot)
+    if submission is None:
+        raise CheckpointError(
+            f"{paths.folder}: the manifest has no job {paths.slot} of stage {paths.stage}. Submit it first."
+        )
+    return submission
+
+
 def was_cancelled(paths: SlotPaths) -> bool:
     """Check whether the job's latest submission was cancelled before the job began."""
     record, submission = (
@@ -96,25 +103,25 @@ def was_cancelled(paths: SlotPaths) -> bool:
 
 
 def perform(start: Attempt) -> AttemptResult:
-    """Run the job's function. Exceptions are logged and converted to a result instead of propagating.
+    """Run the attempt that `begin` returned; see `run_job_function`."""
+    return run_job_function(start.paths, start.submission)
 
-    Args:
-        start: The attempt that `begin` returned.
-    """
-    paths = start.paths
+
+def run_job_function(paths: SlotPaths, submission: Submission) -> AttemptResult:
+    """Run the job's function without writing its record. Exceptions are logged and converted to a result."""
     try:
         num_planned = count_planned_slots(paths)
         if num_planned is not None and paths.slot >= num_planned:
             return AttemptResult("skipped", "not needed: the stage's plan has fewer runs")
-        rejection = check_code_version(start.submission)
+        rejection = check_code_version(submission)
         if rejection:
             logger.error(rejection)
             return AttemptResult("failed", rejection, UserError.exit_code)
-        if minutes := start.submission.resources.timeout_min:
-            timer = threading.Timer(60 * minutes, _stop_at_time_limit, [start.submission])
+        if minutes := submission.resources.timeout_min:
+            timer = threading.Timer(60 * minutes, _stop_at_time_limit, [submission])
             timer.daemon = True
             timer.start()
-        import_function(start.submission.call)(paths.folder, paths.stage, paths.slot)
+        import_function(submission.call)(paths.folder, paths.stage, paths.slot)
     except SystemExit as stop:
         return _interpret_exit_code(stop.code)
     except KeyboardInterrupt:

@@ -23,7 +23,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import build_job_environment, find_temporary_cache_variables, limit_threads
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, set_final_state
 from llama_c4.launch.job_order import JobRef, find_last_stage, read_predecessors
-from llama_c4.launch.local_gpus import build_gpu_environment, list_visible_gpus
+from llama_c4.launch.local_gpus import build_gpu_environment, check_gpu_requests, list_visible_gpus
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_stages, read_manifest
 from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import SlotPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
@@ -45,13 +45,7 @@ class LocalCluster:
     is_local = True
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
-        num_gpus = len(list_visible_gpus())
-        return [
-            f"{stage.name}: {stage.resources.describe(field)}: this machine has {num_gpus} GPUs. Request fewer."
-            for stage in stages
-            for field, count in stage.resources.gpu_requests.items()
-            if count > num_gpus
-        ]
+        return check_gpu_requests(stages, len(list_visible_gpus()))
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
         for stage in stages:
@@ -239,7 +233,8 @@ class _Queue:
         )
         if self._gpu_groups:
             environment |= build_gpu_environment(self._gpu_groups[device % len(self._gpu_groups)])
-        limit_threads(stage.resources.cpus or max(1, count_usable_cores() // self._num_devices), environment)
+        job_cores = (stage.resources.cpus or 0) * stage.resources.num_tasks  # the ranks divide them
+        limit_threads(job_cores or max(1, count_usable_cores() // self._num_devices), environment)
         return environment
 
 

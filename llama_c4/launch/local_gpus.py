@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 
+from llama_c4.launch.stages import Stage
 from llama_c4.runtime.hardware.nvidia_driver import parse_visible_devices
 
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
@@ -34,3 +35,13 @@ def build_gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
     """Return the environment variables that restrict a job to `gpus`, a subset of the visible GPUs."""
     names = (CUDA, HIP) if HIP in os.environ or ROCR in os.environ else (CUDA,)
     return dict.fromkeys(names, ",".join(gpus))
+
+
+def check_gpu_requests(stages: Sequence[Stage], num_gpus: int) -> list[str]:
+    """Return one message per request for more than this machine's `num_gpus`."""
+    return [
+        f"{stage.name}: {stage.resources.describe(field)}: this machine has {num_gpus} GPUs. Request fewer."
+        for stage in stages
+        for field, count in stage.resources.gpu_requests.items()
+        if count > num_gpus
+    ]

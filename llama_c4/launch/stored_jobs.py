@@ -48,14 +48,16 @@ def store_code_digests(stage_folder: Path, configs: Sequence[RunConfig]) -> None
         write_json(stage_folder / CODE_FILE, digests)
 
 
-def load_job(config_file: Path) -> HydraJob:
+def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
     """Load the job of a stage's config file. A stage without stored Hydra settings gets the defaults.
 
+    Args:
+        overrides: Run settings that the launcher determines.
     Raises:
         ConfigError: The user's code has changed since the job was submitted.
     """
     # The submitting command has applied run.code_change. It must not extend to later edits.
-    config = load_config(config_file, ["run.on_finished=skip", "run.code_change=refuse"])
+    config = load_config(config_file, ["run.on_finished=skip", "run.code_change=refuse", *overrides])
     stage_folder, index = config_file.parent.parent, int(config_file.stem)
     if (stage_folder / CODE_FILE).exists():
         reason = "this job was submitted. Restore the code, or run the same command to submit the new code."

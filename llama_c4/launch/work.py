@@ -25,7 +25,8 @@ from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.job import import_function
 from llama_c4.launch.monitor import collect_outcome, submit_and_wait
 from llama_c4.launch.paths import SlotPaths, make_folders
-from llama_c4.launch.settings.schema import LaunchConfig, warn_about_idle_gpus
+from llama_c4.launch.settings.schema import LaunchConfig
+from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
 from llama_c4.launch.stages import Stage
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
@@ -91,7 +92,8 @@ def run_work(
         )
         for i, name in enumerate(stage_names)
     ]
-    warn_about_idle_gpus(launch)
+    check_single_submitter("the same jobs")
+    check_single_task(launch, "analysis and evaluation jobs")
     if errors := cluster.check_stages(stages):
         raise ConfigError(*errors)
     digest = hashlib.sha256(json.dumps(plans).encode()).hexdigest()

@@ -53,6 +53,18 @@ def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
 
 
 @pytest.mark.slow
+def test_training_jobs_get_one_task_per_gpu_and_selection_jobs_one_task(fake):
+    definition, folder, on, candidates, _ = configure("hydra/launcher=submitit_slurm", "hydra.launcher.nodes=2")
+    set_up_campaign(definition, candidates, folder, on=on)
+    assert main(["resume", str(folder)]) == 0
+    layouts = [(script["nodes"], script["ntasks-per-node"]) for script in fake.scripts()]
+    assert layouts == [("2", "1"), ("1", "1"), ("2", "2")]
+    write_config("study", CAMPAIGN.replace('{time: "7"}', "{nodes: 2}"))
+    with pytest.raises(ConfigError, match=r"select_resources\.nodes=2: expected 1"):
+        configure("hydra/launcher=submitit_slurm")
+
+
+@pytest.mark.slow
 def test_a_custom_group_can_select_the_launcher():
     write_config("launcher/mila", OVERRIDES)
     campaign = configure("+launcher=mila")

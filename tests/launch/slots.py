@@ -9,8 +9,10 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from llama_c4.config.errors import DivergedError, TrainingError
+from llama_c4.config.world import read_rank_info
 from llama_c4.launch.paths import SlotPaths, read_record
 from llama_c4.runtime.stop_signals import StopRequest
 
@@ -154,6 +156,41 @@ def dies_on_signal(folder: Path, stage: str, slot: int) -> None:
         signal.signal(number, signal.SIG_DFL)
     _write(folder, stage, slot, os.getpid())
     time.sleep(600)
+
+
+def rank_zero_saves_last(folder: Path, stage: str, slot: int) -> None:
+    """Write a row per rank. The first attempt waits for a signal, and rank 0 then outlives the other rank."""
+    rank, restarts = read_rank_info().rank, int(os.environ.get("SLURM_RESTART_COUNT", 0))
+    with StopRequest() as stop:
+        _write(folder, f"{stage}-rank{rank}", slot, os.getpid())
+        if restarts:
+            return
+        while not stop.requested:
+            time.sleep(0.02)
+        while rank == 0 and Path("/proc", rows(folder, f"{stage}-rank1", slot)[0]).exists():
+            time.sleep(0.02)
+        raise SystemExit(stop.exit_code)
+
+
+def one_rank_fails(folder: Path, stage: str, slot: int) -> None:
+    """Fail on the rank whose number is `slot`. The other rank waits for it, until srun ends the step."""
+    rank = read_rank_info().rank
+    with StopRequest() as stop:
+        _write(folder, stage, slot, rank)
+        while len(rows(folder, stage, slot)) < 2 or not (rank == slot or stop.requested):
+            time.sleep(0.02)
+    sys.modules["llama_c4.launch.entry"].ERROR_DELAY_SECONDS = 0  # type: ignore[attr-defined]
+    raise TrainingError("the disk is full" if rank == slot else "lost the other rank")
+
+
+class AwaitPreemption:
+    """A callback that blocks a job's first attempt in its third update, until a stop signal arrives."""
+
+    def on_micro_batch_end(self, run: Any) -> None:
+        if run.step == 3 and "SUBMITIT_FOLDER" in os.environ and not run.is_resumed:
+            (run.folder.parent / "waits").touch()
+            while not signal.getsignal(signal.SIGTERM).__self__.requested:  # type: ignore[union-attr]
+                time.sleep(0.02)
 
 
 def submits(folder: Path, stage: str, slot: int) -> None:

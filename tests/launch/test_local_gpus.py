@@ -6,7 +6,6 @@ import pytest
 
 from llama_c4.launch.local import _Queue
 from llama_c4.launch.local_gpus import CUDA, HIP, ROCR, list_visible_gpus
-from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.stages import make_stage
 
 LISTING = """GPU 0: NVIDIA A30 (UUID: GPU-aa)
@@ -36,9 +35,3 @@ def test_each_job_gets_a_separate_amd_gpu(
     monkeypatch.setenv(name, "2,5")
     stage = make_stage("a", 2, "note")
     assert [_Queue(tmp_path, [stage])._build_environment(stage, index)[HIP] for index in (0, 1)] == expected
-
-
-@pytest.mark.parametrize(("processes", "warns"), [(1, True), (4, False)])
-def test_idle_gpus_cause_a_warning(processes, warns, capsys):
-    read_sweep(["hydra/launcher=slurm", "launch.gpus=4", f"runtime.processes={processes}"])
-    assert ("runtime.processes=4" in capsys.readouterr().err) == warns

@@ -20,7 +20,14 @@ from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.yaml_io import read_tree
-from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig, load_resources, split_gres
+from llama_c4.launch.settings.schema import (
+    LAUNCH_FIELDS,
+    LAUNCHER_PREFIX,
+    TOTAL_GPUS,
+    LaunchConfig,
+    load_resources,
+    split_gres,
+)
 from llama_c4.launch.slurm.sbatch import OPTION_FIELDS, explain_rejection
 
 ALIASES = {
@@ -34,7 +41,7 @@ ALIASES = {
 """Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ. Every source accepts both names."""
 ADDITIONAL_PARAMETERS = "additional_parameters"
 """The field for extra sbatch options. A layer holds each option separately, as `additional_parameters.OPTION`."""
-GPU_FIELDS = ("gpus", "gpus_per_task", "gres", f"{ADDITIONAL_PARAMETERS}.gpus")
+GPU_FIELDS = ("gpus", "gpus_per_task", "gres", TOTAL_GPUS)
 MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
 CPU_FIELDS = ("cpus", "cpus_per_gpu")
 _EXPECTED_FORMATS = {
@@ -209,7 +216,7 @@ def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[st
             continue
         elif base_field not in read_defaults(backend):
             errors[field] = f"{setting}: not supported by the {backend} launcher. Available: {', '.join(supported)}."
-        elif backend == "local" and field == "gpus" and isinstance(setting.value, str):
+        elif backend != "slurm" and field == "gpus" and isinstance(setting.value, str):
             errors[field] = f"{setting}: expected a number. Select local GPUs with CUDA_VISIBLE_DEVICES."
     return errors
 
@@ -226,11 +233,9 @@ def _check_values(layer: Layer, defaults: Mapping[str, Any]) -> Iterator[tuple[s
                 yield field, f"{setting}: {reason}. Remove it or set it to null."
         elif isinstance(value, str) and not value.isprintable():
             yield field, f"{setting}: expected one line of text. Shell commands belong in {LAUNCHER_PREFIX}setup."
-        elif field in ("nodes", "tasks_per_node") and value != 1:
-            hint = f"Set {LAUNCHER_PREFIX}{field}=1; runtime.processes=N trains on N GPUs of the node"
-            yield field, f"{setting}: expected 1, because a job is one task on one node. {hint}."
         elif field == "srun_args" and isinstance(value, list) and value:
             if "use_srun" in layer and layer["use_srun"].value is False:
                 yield field, f"{setting}: has no effect with {layer['use_srun']}. Remove one of them."
             elif re.search(r"(^| )(-[nN] ?|--(nodes|ntasks[a-z-]*)[= ])(?!1( |$))\d", " ".join(map(str, value))):
-                yield field, f"{setting}: a job is one task on one node. Use runtime.processes=N for N GPUs."
+                hint = f"Use {LAUNCHER_PREFIX}nodes with gpus_per_node or tasks_per_node"
+                yield field, f"{setting}: the allocation determines the number of tasks. {hint}."

@@ -13,13 +13,15 @@ from pydantic import Field, TypeAdapter
 from llama_c4.config.conf_files import LAUNCH_KEY
 from llama_c4.config.fields import list_leaves
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import RunConfig, frozen, observation
+from llama_c4.config.schema import frozen, observation
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
 LAUNCHER_PREFIX = "hydra.launcher."
 MEMORY_PATTERN = r"^[0-9]+[KMGT]?$"
+TOTAL_GPUS, TOTAL_TASKS = "additional_parameters.gpus", "additional_parameters.ntasks"
+"""The sbatch options that count GPUs and tasks per job instead of per node."""
 Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1-9][0-9]{0,5}$")]
 
 
@@ -37,11 +39,11 @@ class LaunchConfig:
     constraint: str | None = observation(min_length=1)
     """Required node features, in sbatch's syntax."""
     gpus: Gpus | None = observation()
-    """GPUs reserved for a job, as COUNT or TYPE:COUNT. Training uses `runtime.processes` of them."""
+    """GPUs per node, as COUNT or TYPE:COUNT. A training job has one rank per GPU."""
     cpus: int | None = observation(gt=0)
-    """CPU cores per job; null requests the share of a node's cores that matches the job's GPUs."""
+    """CPU cores per task; null requests the share of a node's cores that matches the task's GPUs."""
     mem: str | None = observation(pattern=MEMORY_PATTERN)
-    """Memory per job; a number without a unit is in MiB."""
+    """Memory per node; a number without a unit is in MiB."""
     time: str | None = observation(pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$")
     """Time limit per attempt: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 means no limit."""
     signal_seconds: int | None = observation(gt=0)
@@ -70,8 +72,9 @@ class LaunchConfig:
     cpus_per_gpu: int | None = observation(gt=0)
     mem_per_cpu: str | None = observation(pattern=MEMORY_PATTERN)
     mem_per_gpu: str | None = observation(pattern=MEMORY_PATTERN)
-    nodes: int | None = observation(default=1)
-    tasks_per_node: int | None = observation(default=1)
+    nodes: int | None = observation(default=1, gt=0)
+    tasks_per_node: int | None = observation(default=1, gt=0)
+    """Processes per node. For a training job with GPUs, `assign_ranks` replaces 1 with the number of GPUs per node."""
     max_num_timeout: int | None = observation(ge=0)
     """Maximum number of requeues at the time limit. Unlike `restarts`, it does not count preemptions."""
     name: str | None = observation(min_length=1)
@@ -98,24 +101,51 @@ class LaunchConfig:
             "gpus": self.gpus,
             "gpus_per_task": self.gpus_per_task,
             "gres": ",".join(split_gres(self.gres or "")[0]) or None,
-            "additional_parameters.gpus": (self.additional_parameters or {}).get("gpus"),
+            TOTAL_GPUS: (self.additional_parameters or {}).get("gpus"),
         }
         return {field: str(request) for field, request in requests.items() if request is not None}
 
     @property
     def gpu_requests(self) -> dict[str, int]:
-        """Field → number of GPUs, for each field that requests GPUs."""
+        """Field → number of GPUs per job, for each field that requests GPUs."""
         count_pattern = re.compile(r"(?:^|[:,])([0-9]{1,9})(?=,|$)")
-        return {field: sum(map(int, count_pattern.findall(spec))) for field, spec in self.gpu_specs.items()}
+        multipliers = {"gpus_per_task": self.total_tasks or self.num_tasks, TOTAL_GPUS: 1}
+        return {
+            field: multipliers.get(field, self.nodes or 1) * sum(map(int, count_pattern.findall(spec)))
+            for field, spec in self.gpu_specs.items()
+        }
 
     @property
     def num_gpus(self) -> int | None:
         """Number of GPUs per job, however they are requested; None leaves it to the cluster."""
         return max(self.gpu_requests.values(), default=None)
 
+    @property
+    def gpus_per_node(self) -> int:
+        """Number of GPUs that the job requests on each node."""
+        return (self.num_gpus or 0) // (self.nodes or 1)
+
+    @property
+    def num_tasks(self) -> int:
+        """Number of tasks per job."""
+        return (self.nodes or 1) * (self.tasks_per_node or 1)
+
+    @property
+    def total_tasks(self) -> int | None:
+        """The value of sbatch's `--ntasks`, if the user set it."""
+        return int((self.additional_parameters or {}).get("ntasks", 0)) or None
+
     def describe(self, field: str) -> str:
         """Format a field as `KEY=VALUE`, in the user's spelling if the user set it."""
-        return self.sources.get(field) or f"{field}={format_value(getattr(self, field))}"
+        option = field.partition(".")[2]
+        value = (self.additional_parameters or {}).get(option) if option else getattr(self, field)
+        return self.sources.get(field) or f"{field}={format_value(value)}"
+
+    def describe_allocation(self) -> str:
+        """Format the settings that determine the number of ranks."""
+        fields = [field for field in ("nodes", "tasks_per_node") if getattr(self, field) != 1]
+        fields += [*self.gpu_specs, *([TOTAL_TASKS] if self.total_tasks else [])]
+        return " ".join(map(self.describe, fields))
 
 
 LAUNCH_FIELDS = {leaf.key: leaf for leaf in list_leaves(LaunchConfig, "") if leaf.key != "sources"}
@@ -150,17 +180,9 @@ def split_launch(overrides: Sequence[str]) -> tuple[list[str], list[str]]:
     return launch, [override for override in overrides if override not in launch]
 
 
-def warn_about_idle_gpus(launch: LaunchConfig, runs: Sequence[RunConfig] = ()) -> None:
-    """Warn if jobs reserve more GPUs than they use.
-
-    Args:
-        launch: The jobs' resources.
-        runs: The runs they train; empty for analyses and evaluations, which use one GPU.
-    """
-    num_used = min((run.runtime.processes for run in runs), default=1)
-    field, num_reserved = max(launch.gpu_requests.items(), key=lambda request: request[1], default=("gpus", 0))
-    if num_reserved > num_used:
-        hint = f"Set {LAUNCHER_PREFIX}gpus_per_node={num_used}"
-        if runs and all(run.topology.name == "sync" for run in runs):
-            hint += f", or runtime.processes={num_reserved} for data-parallel training"
-        logger.warning(f"{launch.describe(field)}: a job uses only {num_used} of these GPUs. {hint}.")
+def warn_about_idle_gpus(launch: LaunchConfig) -> None:
+    """Warn if jobs that run in one process, such as analyses and evaluations, reserve several GPUs."""
+    if (launch.num_gpus or 0) > 1:
+        logger.warning(
+            f"{launch.describe_allocation()}: a job uses only 1 of these GPUs. Set {LAUNCHER_PREFIX}gpus_per_node=1."
+        )

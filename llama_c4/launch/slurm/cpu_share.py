@@ -15,7 +15,7 @@ _SITE_DEFAULT = "DefCpuPerGPU"
 
 
 def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: str | None) -> LaunchConfig:
-    """Return the resources with `cpus` set in proportion to the requested GPUs.
+    """Return the resources with `cpus` (cores per task) set in proportion to the requested GPUs.
 
     The number of cores per GPU is the minimum over the partition's nodes, so that one job per GPU always fits. Nothing
     changes if the user, `SBATCH_CPUS_PER_GPU` or the cluster's `DefCpuPerGPU` already determines the cores.
@@ -24,7 +24,7 @@ def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: 
         environ: The environment of sbatch.
         cluster: The SLURM cluster; None means this machine's.
     """
-    requested_gpus = resources.num_gpus
+    requested_gpus = resources.gpus_per_node
     if resources.cpus or resources.cpus_per_gpu or not requested_gpus or "SBATCH_CPUS_PER_GPU" in environ:
         return resources
     cores_per_gpu: list[int] = []
@@ -38,7 +38,7 @@ def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: 
                 cores_per_gpu.append(max(1, count_node_cores(node, partition) // gpus // threads * threads))
     if not cores_per_gpu or _SITE_DEFAULT in scheduler.query_job_defaults(cluster):
         return resources
-    cpus = requested_gpus * min(cores_per_gpu)
+    cpus = max(1, requested_gpus // (resources.tasks_per_node or 1)) * min(cores_per_gpu)
     return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # a pydantic dataclass, unknown to mypy
 
 

@@ -6,10 +6,13 @@ removed, because a job that squeue does not list counts as gone and would be sub
 
 from __future__ import annotations
 
+import dataclasses
+import re
 from collections.abc import Mapping
+from typing import Any, cast
 
 from llama_c4.launch.allocation import find_temporary_cache_variables
-from llama_c4.launch.settings.schema import LaunchConfig
+from llama_c4.launch.settings.schema import TOTAL_GPUS, LaunchConfig
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.runtime.torchrun_env import TORCHRUN_ENV_VARS
 
@@ -49,6 +52,26 @@ def read_target_cluster(environ: Mapping[str, str]) -> str | None:
     clusters = environ.get("SLURM_CLUSTERS") or environ.get("SBATCH_CLUSTERS") or "all"
     first = clusters.split(",")[0].strip()
     return None if first == "all" else first
+
+
+def adopt_gpu_variables(resources: LaunchConfig, environ: Mapping[str, str]) -> LaunchConfig:
+    """Turn the GPU request of the `SBATCH_*` variables into a setting, unless the settings have their own."""
+    fields = {"GPUS_PER_NODE": "gpus", "GPUS_PER_TASK": "gpus_per_task", "GPUS": TOTAL_GPUS, "GRES": "gres"}
+    for name, field in fields.items():
+        text = environ.get(f"SBATCH_{name}", "")
+        if resources.num_gpus is not None or not text or (field == "gres" and resources.gres):
+            continue
+        if field == "gres":
+            changes: dict[str, Any] = {field: text}
+        elif not re.fullmatch(r"([\w.+-]+:)?[1-9][0-9]{0,5}", text):
+            continue
+        elif field == TOTAL_GPUS:
+            changes = {"additional_parameters": {**(resources.additional_parameters or {}), "gpus": text}}
+        else:
+            changes = {field: int(text) if text.isdigit() else text}
+        sources = resources.sources | {field: f"SBATCH_{name}={text}"}
+        resources = dataclasses.replace(cast("Any", resources), **changes, sources=sources)
+    return resources
 
 
 def build_client_environment(environ: Mapping[str, str]) -> dict[str, str]:

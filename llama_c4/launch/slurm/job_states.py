@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import SlotRecord
 from llama_c4.launch.slurm.scheduler import PENDING_STATES, PREEMPTED, RUNNING_STATES, QueueEntry
-from llama_c4.launch.stages import TERMINAL_STATES, SlotState, SlotStatus
+from llama_c4.launch.stages import DONE_STATES, TERMINAL_STATES, SlotState, SlotStatus
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,9 @@ def resolve_status(
     current_record = record if record is not None and record.submission == submission.name else None
     row = None if queue is None else queue.get(job)
     is_live = None if queue is None else row is not None and row.is_live
-    if current_record is not None and current_record.state in TERMINAL_STATES:
+    # Rank 0 records a failure if it loses another rank, but SLURM requeues the job if a node failure was the cause.
+    may_restart = is_live and submission.resources.num_tasks > 1
+    if current_record is not None and current_record.state in (DONE_STATES if may_restart else TERMINAL_STATES):
         state, reason = current_record.state, current_record.reason
     elif row is not None:
         state, reason = _translate_slurm_state(row.state, current_record)

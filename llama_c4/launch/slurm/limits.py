@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from llama_c4.config.formatting import format_count
 from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, LaunchConfig
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cpu_share import add_cpu_share, count_gpus, count_node_cores
@@ -79,13 +80,18 @@ def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]
     rejection = scheduler.check_submission(build_arguments(requested), environ)
     if rejection:
         is_node_error = any(message in rejection for message in TRANSIENT_ERRORS)
-        if not (is_node_error and any(_fits_on_node(*node, requested) for node in nodes)):
+        fitting = {node["NodeName"] for node, row in nodes if is_node_error and _fits_on_node(node, row, requested)}
+        if len(fitting) < (requested.nodes or 1):
             is_name_error = re.search("invalid|account|partition|qos", rejection, re.IGNORECASE)
             keys = NODE_REQUIREMENTS if is_node_error else SITE_SPECIFIC_SETTINGS if is_name_error else ()
             settings = ", ".join(requested.describe(key) for key in keys if getattr(requested, key))
             hint = f"no node has {settings}, so request less" if is_node_error else f"change or remove {settings}"
             hint = f"; {hint}" if settings else ""
-            cpu_note = f" (with cpus={requested.cpus}, the job's share of a node; set cpus_per_task to change it)"
+            if fitting:
+                hint = f"; {requested.describe('nodes')}, but the job fits on only {format_count(len(fitting), 'node')}"
+            elif is_node_error and requested.tasks_per_node != 1:
+                hint += f"; cpus_per_task counts for each of a node's {requested.tasks_per_node} tasks"
+            cpu_note = f" (with cpus={requested.cpus}, a task's share of a node; set cpus_per_task to change it)"
             yield f"sbatch would reject this job: {rejection}{hint}{'' if requested == resources else cpu_note}"
             return
         logger.info(f"{stage_names}: no node can run this job right now; it will stay pending until one can")
@@ -120,8 +126,9 @@ def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]
 
 def _fits_on_node(node: Mapping[str, str], partition: Mapping[str, str], requested: LaunchConfig) -> bool:
     """Check whether a node's configuration satisfies a job's request, ignoring the node's current state."""
-    gpus, usable_mib = requested.num_gpus or 0, int(node["RealMemory"]) - int(node.get("MemSpecLimit", 0))
-    cpus = requested.cpus or (requested.cpus_per_gpu or 0) * gpus or 1
+    gpus, usable_mib = requested.gpus_per_node, int(node["RealMemory"]) - int(node.get("MemSpecLimit", 0))
+    tasks = requested.tasks_per_node or 1
+    cpus = (requested.cpus or 0) * tasks or (requested.cpus_per_gpu or 0) * gpus or tasks
     memory = requested.mem or requested.mem_per_cpu or requested.mem_per_gpu or "0"
     multiplier = cpus if requested.mem_per_cpu else gpus if requested.mem_per_gpu else 1
     gpu_types = re.findall(r"([^:,]+):", ",".join(requested.gpu_specs.values()))

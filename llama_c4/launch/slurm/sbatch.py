@@ -21,7 +21,7 @@ SBATCH_OPTIONS = {
     "ntasks-per-node": "tasks_per_node",
 }
 """sbatch option → field of `LaunchConfig`."""
-OPTION_FIELDS = {**SBATCH_OPTIONS, "job-name": "name", "ntasks": "tasks_per_node"}
+OPTION_FIELDS = {**SBATCH_OPTIONS, "job-name": "name"}
 """Options in `additional_parameters` that set a field, so that validation and time estimates use their values."""
 RESERVED_OPTIONS = {
     "array": "the launcher creates the job arrays (to throttle them, use hydra.launcher.array_parallelism)",
@@ -30,7 +30,7 @@ RESERVED_OPTIONS = {
     "clusters": "the launcher must query the same cluster later (use the environment variable SBATCH_CLUSTERS)",
     "chdir": "relative paths in the config refer to the current directory",
     "kill-on-invalid-dep": "jobs whose dependency failed must leave the queue",
-    "ntasks-per-gpu": "a job is one task (for data-parallel training, use runtime.processes)",
+    "ntasks-per-gpu": "a training job has one task per GPU",
     **dict.fromkeys(
         ("hold", "wait", "wrap", "test-only", "parsable", "quiet", "help", "usage", "version"),
         "the launcher submits its script on hold, reads the job id from sbatch and then releases the job",
@@ -64,6 +64,8 @@ def explain_rejection(option: str, value: Any) -> str | None:
             "singleton and OR-dependencies (?) are not supported, because job names are unique and the launcher adds "
             "dependencies between stages"
         )
+    if option == "ntasks":
+        return None if re.fullmatch(r"[1-9][0-9]{0,8}", str(value)) else "expected a number of tasks >= 1"
     if option == "gpus" or (option, value) == ("kill-on-invalid-dep", "yes"):
         return None
     # sbatch accepts abbreviations.

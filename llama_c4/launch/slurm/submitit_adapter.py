@@ -1,7 +1,7 @@
 """Submit job arrays with submitit. This is the only module that imports it.
 
-submitit writes the batch script, pickles each task's arguments to `slurm_job`, and starts the task under srun so that
-signals reach Python. We replace submitit's signal handlers and do not read its result files.
+submitit writes the batch script, pickles each task's arguments to `slurm_job`, and starts one process per rank under
+srun so that signals reach Python. We replace submitit's signal handlers and do not read its result files.
 """
 
 from __future__ import annotations
@@ -105,6 +105,9 @@ def _build_parameters(
     dependencies = [str(condition) for condition in (dependency, options.pop("dependency", None)) if condition]
     # Recent versions of srun do not inherit --cpus-per-task from sbatch.
     srun_args = [] if resources.cpus is None else [f"--cpus-per-task={resources.cpus}"]
+    if resources.num_tasks > 1:
+        # A failed rank ends the step. A rank that exits cleanly must not, because rank 0 may still be saving.
+        srun_args += [f"--ntasks={resources.num_tasks}", "--kill-on-bad-exit=1", "--wait=0"]
     if "export" in options:  # srun would apply the same filter to the variables that the setup commands export
         srun_args.append("--export=ALL")
     return {

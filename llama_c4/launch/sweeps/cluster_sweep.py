@@ -150,6 +150,7 @@ def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster, trunks: 
                 history=throughputs,
                 device=device,
                 trunks=trunks,
+                stages=[stage],
             )
         )
     )

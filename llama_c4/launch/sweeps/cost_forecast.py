@@ -1,15 +1,15 @@
 """Forecast the time, disk space and memory of runs before they start, and check their token caches.
 
 All numbers are estimates. Times cover training only, and derive from a throughput in tokens per second. The throughput
-is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is unknown. A stage
-is one sweep of a multi-stage campaign, or a whole plain sweep. Packed workers are the model replicas of simulated
-decentralized training.
+is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is unknown. A
+throughput from another number of GPUs is scaled linearly. A stage is one sweep of a multi-stage campaign, or a whole
+plain sweep. Packed workers are the model replicas of decentralized training.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
@@ -17,21 +17,23 @@ from typing import Literal, Protocol
 
 from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
-from llama_c4.config.formatting import format_duration
+from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache, get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.launch.local_gpus import list_visible_gpus
+from llama_c4.launch.settings.world_size import set_world_size
+from llama_c4.launch.stages import Stage
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
 from llama_c4.model.accounting import get_parameter_shapes, num_non_embedding_parameters, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
-from llama_c4.results.run_summary import RunSummary, scan
+from llama_c4.results.run_summary import scan
 from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
-from llama_c4.run.estimate import build_run_plan, estimate_run_memory
+from llama_c4.run.estimate import build_run_plan, estimate_outer_state_bytes, estimate_run_memory
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.trunk_rules import keeps_trunk
 
@@ -51,10 +53,10 @@ LOADER_KEYS = (
 """Keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
 
 Device = Literal["cpu", "cuda"]
-Throughputs = Mapping[tuple[int, int], Sequence[float]]
-"""(Number of parameters, number of packed workers or 1) → throughputs of finished runs, in tokens per second."""
+Throughputs = Mapping[tuple[int, int, int], Sequence[float]]
+"""(Parameters, packed workers or 1, ranks) → throughputs of finished runs, in tokens per second."""
 BenchmarkLookup = Callable[[RunConfig], float | None]
-"""Returns a run's throughput in tokens per second, if it was benchmarked on the jobs' machine."""
+"""Returns a run's single-process throughput in tokens per second, if it was benchmarked on the jobs' machine."""
 
 
 def skip_benchmark_lookup(config: RunConfig) -> float | None:
@@ -87,10 +89,11 @@ class Forecast:
         source: The origin of `rate`, for messages.
         disk_bytes: Total disk space of all finished runs.
         working_bytes: Additional disk space of one run while it trains.
-        memory_bytes: Device memory per run.
+        memory_bytes: Device memory per rank.
         device: The device type that the memory estimate assumes.
         omits_activations: True if `memory_bytes` omits the activations, which are unknown for a custom model.
         trunks: The WSD trunks that the runs share, if they were planned.
+        num_ranks: Ranks per run.
     """
 
     stage: str
@@ -106,6 +109,7 @@ class Forecast:
     device: Device
     omits_activations: bool = False
     trunks: TrunkPlan | None = None
+    num_ranks: int = 1
 
     @property
     def hours_per_run(self) -> float | None:
@@ -128,6 +132,7 @@ def forecast_stages(
     device: Device,
     lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
     trunks: TrunkPlan | None = None,
+    stages: Sequence[Stage] = (),
 ) -> list[Forecast]:
     """Forecast the cost of each stage.
 
@@ -139,17 +144,24 @@ def forecast_stages(
         device: The jobs' device, for runs whose `runtime.device` does not specify it.
         lookup_benchmark: Used if the user gave no throughput and no run of the same size has finished.
         trunks: The WSD trunks that the runs share, if there is only one stage.
+        stages: The launcher's job arrays, whose tasks are the ranks of the runs.
     """
     unknown = sorted(set(user_rates) - {"", *runs})
     if unknown:
         raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(runs)}.")
     forecasts = [
         _forecast_stage(
-            stage, num_jobs[stage], [run.config for run in planned], user_rates, history, device, lookup_benchmark
+            stage, num_jobs[stage], list_configs(planned, stage, stages), user_rates, history, device, lookup_benchmark
         )
         for stage, planned in runs.items()
     ]
     return [replace(forecast, trunks=trunks) for forecast in forecasts]
+
+
+def list_configs(runs: Sequence[ForecastRun], name: str, stages: Sequence[Stage]) -> list[RunConfig]:
+    """List the configs of the stage `name`, with `runtime.processes` set to the ranks that its jobs provide."""
+    num_tasks = next((stage.resources.num_tasks for stage in stages if stage.name == name), 1)
+    return [run.config if num_tasks == 1 else set_world_size(run.config, num_tasks) for run in runs]
 
 
 def predict_device(*, is_local: bool, gpus: int | None = None) -> Device:
@@ -168,13 +180,16 @@ def _forecast_stage(
 ) -> Forecast:
     largest = max(configs, key=lambda config: build_run_plan(config).total_targets * num_parameters(config.model))
     parameters, workers = num_parameters(largest.model), num_workers(largest.topology) or 1
-    rate, source = _choose_throughput(stage, user_rates, history.get((parameters, workers), ()))
-    if rate is None and (rate := lookup_benchmark(largest)) is not None:
-        source = "benchmark on this machine"
     run_device: Device = (
         "cpu" if largest.runtime.device == "cpu" else "cuda" if largest.runtime.device == "cuda" else device
     )
+    num_ranks = largest.runtime.processes
+    rates_by_ranks = {key[2]: rates for key, rates in history.items() if key[:2] == (parameters, workers)}
+    rate, source = user_rates.get(stage, user_rates.get("")), "given"
+    if rate is None:
+        rate, source = _estimate_throughput(largest, run_device, rates_by_ranks, lookup_benchmark)
     return Forecast(
+        num_ranks=num_ranks,
         stage=stage,
         num_jobs=num_jobs,
         num_parameters=parameters,
@@ -192,13 +207,24 @@ def _forecast_stage(
     )
 
 
-def _choose_throughput(stage: str, user_rates: Mapping[str, float], rates: Sequence[float]) -> tuple[float | None, str]:
-    for name in (stage, ""):
-        if name in user_rates:
-            return user_rates[name], "given"
-    if not rates:
+def _estimate_throughput(
+    config: RunConfig, device: Device, rates_by_ranks: Mapping[int, Sequence[float]], lookup_benchmark: BenchmarkLookup
+) -> tuple[float | None, str]:
+    """Return a run's throughput and its origin, preferring the measurements with the closest number of ranks."""
+    num_ranks = config.runtime.processes
+    measured_ranks = min(rates_by_ranks, key=lambda ranks: abs(math.log(ranks / num_ranks)), default=1)
+    if rates := rates_by_ranks.get(measured_ranks):
+        rate, source = median(rates), f"median of {len(rates)} finished runs of this size"
+    elif (benchmark := lookup_benchmark(set_world_size(config, 1))) is not None:
+        rate, source = benchmark, "benchmark on this machine"
+    else:
         return None, "no finished run of this size"
-    return median(rates), f"median of {len(rates)} finished runs of this size"
+    if measured_ranks == num_ranks:
+        return rate, source
+    source += f" with {format_count(measured_ranks, 'rank')}"
+    if device == "cpu":  # more ranks need not mean more cores
+        return rate, f"{source}, not scaled to {num_ranks}"
+    return rate * num_ranks / measured_ranks, f"{source}, scaled linearly to {num_ranks} (ignores communication)"
 
 
 def parse_rates(arguments: Sequence[str]) -> dict[str, float]:
@@ -224,17 +250,14 @@ def read_throughputs(folder: Path) -> Throughputs:
         runs = scan(folder)
     except CheckpointError:
         return {}
-    rates: dict[tuple[int, int], list[float]] = {}
+    rates: dict[tuple[int, int, int], list[float]] = {}
     for run in runs:
         if run.published is not None:  # measured on someone else's hardware
             continue
         if run.state.startswith("finished") and run.rate is not None and run.num_parameters is not None:
-            rates.setdefault((run.num_parameters, _count_workers(run)), []).append(run.rate)
+            workers, ranks = run.settings.get("topology.num_workers") or 1, run.environment.get("processes") or 1
+            rates.setdefault((run.num_parameters, int(workers), int(ranks)), []).append(run.rate)
     return rates
-
-
-def _count_workers(run: RunSummary) -> int:
-    return int(run.settings.get("topology.num_workers") or 1)
 
 
 def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> int:
@@ -243,7 +266,7 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> 
     num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
     if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
         num_values -= num_non_embedding_parameters(config.model)
-    return bytes_per_value * num_values * (num_workers(config.topology) or 1)
+    return (bytes_per_value * num_values + estimate_outer_state_bytes(config)) * (num_workers(config.topology) or 1)
 
 
 def estimate_disk_bytes(config: RunConfig) -> int:
@@ -344,7 +367,16 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
         f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
         f"disk: size of the finished runs; a run needs up to {working_disk} more while it trains. memory: training "
         f"tensors on {forecasts[0].device}, {accuracy}."
-    ) + "".join(f"\n{line}" for f in forecasts if f.trunks is not None for line in f.trunks.describe())
+    ) + "".join(f"\n{line}" for f in forecasts for line in _list_notes(f))
+
+
+def _list_notes(forecast: Forecast) -> Iterator[str]:
+    if forecast.num_ranks > 1:
+        has_gpu_hours = forecast.device == "cuda" and forecast.hours is not None
+        cost = f", {forecast.num_ranks * (forecast.hours or 0):.3g} GPU-hours in total" if has_gpu_hours else ""
+        yield f"{forecast.stage}: {forecast.num_ranks} ranks per run{cost}. Throughput is per run, memory per rank."
+    if forecast.trunks is not None:
+        yield from forecast.trunks.describe()
 
 
 def _format_row(forecast: Forecast) -> tuple[str, ...]:

@@ -23,7 +23,8 @@ from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
 from llama_c4.launch.search.sweeper_config import BASIC_SWEEPER, check_same_sweeper, check_sweeper
 from llama_c4.launch.settings.launcher_config import select_launcher
-from llama_c4.launch.settings.schema import LaunchConfig, split_launch, warn_about_idle_gpus
+from llama_c4.launch.settings.schema import LaunchConfig, split_launch
+from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
 from llama_c4.launch.sweeps.basic_sweep import Train, run_basic_sweep
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import open_data
@@ -93,8 +94,10 @@ def read_sweep(overrides: list[str]) -> Sweep:
         check_same_sweeper(config, job_config, job.label)
         if launcher is None:
             check_plugin_launcher(job_config)
-    if launch is not None:
-        warn_about_idle_gpus(launch, [job.config for job in jobs])
+    if launcher != "basic" or space is not None:
+        check_single_submitter("the same search" if launcher == "basic" else "the same jobs")
+    if launcher is not None and launch is not None:
+        launch = assign_ranks(launcher, launch, jobs)
         if launch.detach and (batch_size := config.hydra.sweeper.get("max_batch_size")) and batch_size < len(jobs):
             raise ConfigError(
                 f"hydra.sweeper.max_batch_size={batch_size}: a detached sweep cannot wait between batches. Remove it "

@@ -48,8 +48,8 @@ SCRIPT_LINES = {
     "mem_gb=1.5": "--mem=1536M\n",
     "mem_per_cpu=2048": "--mem-per-cpu=2048\n",
     "mem_per_gpu=8GB": "--mem-per-gpu=8G\n",
-    "nodes=1": "--nodes=1\n",
-    "tasks_per_node=1": "--ntasks-per-node=1\n",
+    "nodes=2": "--nodes=2\n",
+    "tasks_per_node=3": " --ntasks=3 --kill-on-bad-exit=1 --wait=0 ",
     "name=${optim.name}": "--job-name=adamw-a-",
     "submitit_folder=logs/%j": "/logs/%A_%a_0_log.out\n",
     "submitit_folder=${hydra.sweep.dir}/.submitit/%j": "/sweep/.submitit/%A_%a_0_log.out\n",
@@ -106,7 +106,7 @@ def test_keys_and_defaults_match_the_real_plugin():
 @pytest.mark.parametrize(
     "setting",
     [
-        *("nodes=2", "tasks_per_node=4", "timeout_min=soon", "timeout_min=-1", "mem_gb=much", "cpus_per_task=0"),
+        *("nodes=0", "tasks_per_node=x", "timeout_min=soon", "timeout_min=-1", "mem_gb=much", "cpus_per_task=0"),
         *("gpus_per_node=-1", "gpus_per_node=true", "partiton=gpu", "partition=a,b", "slots=2", "signal_delay_s=null"),
         *("comment='a\nb'", "setup=ls", "srun_args=['-n','2']", "account=${nothing}", "account=???"),
         *("additional_parameters=3", "environment=3", "sources={}"),
@@ -114,7 +114,7 @@ def test_keys_and_defaults_match_the_real_plugin():
             f"additional_parameters.{option}"
             for option in (
                 *("array=0-3", "arr=0-3", "signal=USR1@90", "no_requeue=true", "requeue=false", "wait=true", "N=2"),
-                *("ntasks=2", "nodes=2", "dependency=singleton", "clusters=b", "chdir=/tmp", "mail-user='a\nb'"),
+                *("ntasks=0", "nodes=0", "dependency=singleton", "clusters=b", "chdir=/tmp", "mail-user='a\nb'"),
             )
         ),
     ],
@@ -144,7 +144,7 @@ def test_lab_files_work_unchanged_and_the_command_line_wins(path, override, text
 
 def test_overrides_correct_a_file_and_reach_its_interpolations(monkeypatch):
     monkeypatch.setenv("CORES", "6")
-    text = "defaults: [submitit_slurm]\ntasks_per_node: 4\nqos: ${.partition}\ncpus_per_task: ${oc.env:CORES}\n"
+    text = "defaults: [submitit_slurm]\ntasks_per_node: 0\nqos: ${.partition}\ncpus_per_task: ${oc.env:CORES}\n"
     write_config("hydra/launcher/lab", text + "additional_parameters: {signal: USR1@9, time: 5, nice: 3}")
     settings = ["tasks_per_node=1", "partition=a", "timeout_min=30"]
     overrides = [*(f"hydra.launcher.{s}" for s in settings), "~hydra.launcher.additional_parameters.signal"]

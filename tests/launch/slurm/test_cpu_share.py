@@ -33,6 +33,7 @@ NodeName=n4 CPUTot=256 ThreadsPerCore=1 Gres=(null)
         ({"gres": "nvme:1,gpu:a100:2"}, {}, 28),
         ({"gpus": 2, "cpus_per_gpu": 3}, {}, None),
         ({"gpus": 8}, {}, None),
+        ({"gpus": 4, "tasks_per_node": 4, "nodes": 2}, {}, 14),
         ({"gpus": 2, "cpus": 5}, {}, 5),
         ({"gpus": 0}, {}, None),
         ({}, {}, None),

@@ -97,6 +97,7 @@ def test_the_error_of_sbatch_test_only_is_reported(fake: FakeSlurm) -> None:
         (NOT_NOW, {"gres": "gpu:a100:5"}, True),
         (NOT_NOW, {"mem_per_cpu": "501G"}, True),
         (NOT_NOW, {"gpus": 5}, True),
+        (NOT_NOW, {"gpus": 4, "tasks_per_node": 4, "cpus": 16}, False),
         (NOT_NOW, {"constraint": "h100"}, True),
         ("allocation failure: Job can not start due to maintenance reservation.", {}, False),
         ("allocation failure: Requested nodes are busy", {}, False),
@@ -158,3 +159,17 @@ def test_a_run_longer_than_all_its_attempts_is_rejected(hours: float, fits: bool
     resources = make_stage("a", 1, "note", time="60", signal_seconds=60, restarts=1).resources
     error = check_time_budget(resources, 3600 * hours)
     assert error is None if fits else error is not None and "time=60" in error and "restarts=1" in error
+
+
+@pytest.mark.parametrize(
+    ("resources", "message"),
+    [
+        ({"tasks_per_node": 4, "cpus": 17}, "cpus_per_task counts for each of a node's 4 tasks"),
+        ({"nodes": 2}, "nodes=2, but the job fits on only 1 node"),
+    ],
+)
+def test_all_tasks_and_nodes_of_a_job_must_fit(resources: dict[str, object], message: str, fake: FakeSlurm) -> None:
+    fake.set_output("scontrol", PARTITIONS)
+    fake.fails("test-only", NOT_NOW)
+    (error,) = check_stages([make_stage("a", 1, "note", gpus=4, **resources)])
+    assert message in error

@@ -21,6 +21,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
     estimate_checkpoint_bytes,
     estimate_disk_bytes,
     forecast_stages,
+    format_forecast,
     predict_device,
     read_throughputs,
 )
@@ -28,6 +29,7 @@ from llama_c4.model.accounting import estimate_memory_bytes
 from tests.campaign.conftest import published, tree
 from tests.campaign.slots import write_run
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
+from tests.launch.stages import make_stage
 
 __all__ = ["published", "tree"]  # fixtures
 
@@ -37,7 +39,7 @@ JOBS = {"20m": 6, "50m": 4, "90m": 2}
 
 @pytest.mark.slow
 def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinition, tmp_path: Path) -> None:
-    history = {(P50M, 1): [1e5, 9e9, 2e5], (P20M, 4): [1.0]}
+    history = {(P50M, 1, 1): [1e5, 9e9, 2e5], (P20M, 4, 1): [1.0]}
     forecast = forecast_stages(
         JOBS, compose_candidates(published, tmp_path), user_rates={"20m": 1e6}, history=history, device="cuda"
     )
@@ -57,12 +59,27 @@ def test_a_stage_rate_overrides_the_global_rate(published: CampaignDefinition, t
         forecast_stages(JOBS, runs, user_rates={"20M": 5.0}, history={}, device="cuda")
 
 
+@pytest.mark.slow
+def test_throughputs_of_other_world_sizes_are_scaled_only_on_gpus_and_flagged() -> None:
+    runs, stages = {"a": plan_sweep(["model=20m"])}, [make_stage("a", 1, "note", nodes=2, tasks_per_node=4)]
+    for device, rates, expected, source in [
+        ("cuda", {1: 100.0, 8: 500.0}, 500, "runs of this size"),
+        ("cuda", {1: 100.0, 4: 300.0}, 600, "with 4 ranks, scaled linearly to 8 (ignores communication)"),
+        ("cpu", {1: 100.0}, 100, "with 1 rank, not scaled to 8"),
+    ]:
+        history = {(P20M, 1, ranks): [rate] for ranks, rate in rates.items()}
+        (forecast,) = forecast_stages({"a": 1}, runs, user_rates={}, history=history, device=device, stages=stages)
+        assert forecast.rate == expected and forecast.source.endswith(source)
+        gpu_hours = f"8 ranks per run, {8 * forecast.targets / expected / 3600:.3g} GPU-hours"
+        assert (gpu_hours in format_forecast([forecast])) == (device == "cuda")
+
+
 def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> None:
     base = ["model=tiny", "data=markov", f"run.output_dir={tmp_path / 'a' / 'b'}"]
     write_run(compose_config([*base, "run.name=good"]), 3.0)
     write_run(compose_config([*base, "run.name=bad"]), "failed")
     write_run(compose_config([*base, "run.name=packed", "topology=packed4_awc", "model.context_length=1024"]), 3.0)
-    assert read_throughputs(tmp_path) == {(1000, 1): [500.0], (1000, 4): [500.0]}
+    assert read_throughputs(tmp_path) == {(1000, 1, 1): [500.0], (1000, 4, 1): [500.0]}
     assert read_throughputs(tmp_path / "nothing") == {}
 
 

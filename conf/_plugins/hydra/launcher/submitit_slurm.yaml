@@ -12,6 +12,7 @@ signal_delay_s: 120
 max_num_timeout: null  # the plugin's default is 0, because it cannot assume that a job resumes
 array_parallelism: 256
 
+# A run gets one rank per GPU, each a SLURM task; without GPUs, nodes x tasks_per_node ranks. Memory is per node.
 nodes: 1
 tasks_per_node: 1
 gres: null
