@@ -26,6 +26,8 @@ _MAX_VALUE_CHARS = 24
 _ENTRY_PREFIXES = tuple(f"{key}." for key in ENTRY_SCHEMAS)
 _TARGET_SUFFIXES = (".class_path", "._target_")
 _GROUP_NAME_KEYS = tuple(f"{group}.name" for group in CUSTOM_GROUPS)
+_METHOD_KEYS = ("topology.local_steps", "topology.outer.lr")
+"""Settings that, like a name, distinguish training methods."""
 _RESERVED_MODEL_KEYS = ("model.name", "model.vocab_size", "model.context_length")
 
 
@@ -150,9 +152,9 @@ def _count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
     return len({tuple(format_setting_value(settings, key) for key in keys) for settings in runs})
 
 
-def label_sort_key(key: str) -> tuple[bool, bool, bool]:
-    """Order keys: recipe settings (`*.name` first), then the seed, then all others."""
-    return not is_recipe_key(key), key != SEED_KEY, not key.endswith(".name")
+def label_sort_key(key: str) -> tuple[bool, bool, bool, bool]:
+    """Order keys: recipe settings (`*.name` and `_METHOD_KEYS` first), then the seed, then all others."""
+    return not is_recipe_key(key), key != SEED_KEY, not key.endswith(".name"), key not in _METHOD_KEYS
 
 
 @cache

@@ -1,6 +1,7 @@
 """Communication graphs of decentralized training. Does not import torch.
 
 A topology defines a round for each zero-based update t: the mixing matrix with which workers average their parameters.
+With local steps, t counts only the updates that mix.
 Topologies are pure functions of (N, t, seed), so checkpoints need no topology state. Worker indices are taken modulo
 the number of workers N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
 """

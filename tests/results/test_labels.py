@@ -41,3 +41,10 @@ def test_a_target_is_labelled_by_its_setting_and_shortest_distinct_name(
     runs: list[Settings], labels: list[str]
 ) -> None:
     assert build_run_labels(runs) == labels
+
+
+def test_label_shows_local_steps_and_distinguishes_the_outer_learning_rate() -> None:
+    gossip = {"topology.name": "static_ring", "topology.num_workers": 8, "topology.scheme": "awc"}
+    diloco = {"topology.name": "complete", "topology.num_workers": 4, "topology.scheme": "atc"}
+    diloco |= {"topology.local_steps": 30, "topology.outer.lr": 0.7}
+    assert build_run_labels([gossip, diloco]) == ["static_ring", "complete local_steps=30 outer.lr=0.7"]

@@ -76,7 +76,7 @@ def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) ->
 @pytest.mark.parametrize("updates", [0, 1, 2])
 def test_run_with_few_or_no_updates_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
     run = read(tmp_path, healthy, updates=updates, state="training")
-    assert "prediction targets consumed" in render_svg(plot, [run], NARROW_LAYOUT)
+    assert plot.x_label in render_svg(plot, [run], NARROW_LAYOUT)
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
