@@ -190,6 +190,7 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     training_bytes += estimate_additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
     training_bytes += _count_rank_workers(config) * estimate_outer_state_bytes(config)
     training_bytes += _count_exchange_rows(config) * (8 if precision == "float64" else 4) * num_parameters(config.model)
+    training_bytes += _estimate_bucket_bytes(config)
     return max(training_bytes, estimate_validation_memory(config, device_type, batch_size=1))
 
 
@@ -198,6 +199,7 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
     precision = _assume_precision(config, device_type)
     state_bytes = estimate_additional_memory_bytes(config.model, config.trainer, (), precision=precision)
     state_bytes += _count_rank_workers(config) * estimate_outer_state_bytes(config)
+    state_bytes += _estimate_bucket_bytes(config)
     return state_bytes + estimate_evaluation_bytes(
         config.model,
         batch_size=batch_size,
@@ -207,6 +209,14 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
         device_type=device_type,
         num_workers=_count_rank_workers(config),
     )
+
+
+def _estimate_bucket_bytes(config: RunConfig) -> int:
+    """Estimate the size of DDP's buckets. A rank accumulates its gradients outside them until the last micro-step."""
+    is_sync = not isinstance(config.topology, PackedConfig) and not isinstance(config.trainer, FullBatchConfig)
+    if not is_sync or world_size(config.runtime) == 1:
+        return 0
+    return (8 if config.runtime.precision == "float64" else 4) * num_parameters(config.model)
 
 
 def _count_rank_workers(config: RunConfig) -> int:

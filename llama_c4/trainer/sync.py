@@ -70,9 +70,8 @@ class SyncEngine(SingleModelEngine):
         completed_micro_steps = self._micro_steps = self._micro_steps or 0
         if completed_micro_steps:
             self._buffer_broadcast.synchronize()
-        if self._is_reduced and not self._runtime.ranks.is_rank_zero:
-            self._reset_sums()  # only one rank may continue from the total, or it would be counted once per rank
-        self._is_reduced = False
+        if self._is_reduced:
+            self._move_sums_to_rank_zero()
         reduces = batch.ends_update and not self.needs_local_gradients
         try:
             if len(batch.tokens):
@@ -132,7 +131,7 @@ class SyncEngine(SingleModelEngine):
         """Return the model and the optimizer state.
 
         If an update is in progress, the state also holds the accumulated gradients, loss sum and token count. All
-        ranks must then call this method: the sums cover all ranks, so any world size can resume from them.
+        ranks must then call this method: rank 0 gets the sums over all ranks, from which any world size can resume.
         """
         self.divergence_check.raise_if_diverged()
         accumulated = None
@@ -140,7 +139,9 @@ class SyncEngine(SingleModelEngine):
             raise RanksOutOfSync("cannot save a checkpoint: a rank did not complete the last micro-step")
         if self._micro_steps is not None:
             check_ranks_in_sync(self._runtime.ranks, self._micro_steps)
-            self._reduce()
+            if not self._is_reduced:
+                self._reduce()
+                self._move_sums_to_rank_zero()
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
             accumulated = {"gradients": gradients, "loss_sum": self._loss_sum, "num_targets": self._num_targets}
@@ -161,10 +162,11 @@ class SyncEngine(SingleModelEngine):
         if accumulated is None:
             return
         self._num_restored = accumulated.get("num_micro_batches", 0)
-        for name, p in parameters.items():
-            p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
-        self._loss_sum.copy_(accumulated["loss_sum"])
-        self._num_targets, self._is_reduced = accumulated["num_targets"], True
+        if self._runtime.ranks.is_rank_zero:  # if no micro-step is left, `step` sends the sums to the other ranks
+            for name, p in parameters.items():
+                p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
+            self._loss_sum.copy_(accumulated["loss_sum"])
+            self._num_targets = accumulated["num_targets"]
 
     def _reduce(self, *, has_failed: bool = False) -> None:
         """Sum gradients, loss sums and token counts across ranks, unless they already are such sums.
@@ -180,6 +182,13 @@ class SyncEngine(SingleModelEngine):
             raise CompilationError(
                 "runtime.compile: torch.compile failed on another rank. To use eager mode, set runtime.compile=false."
             )
+
+    def _move_sums_to_rank_zero(self) -> None:
+        """Let the other ranks continue from zero, so that the next reduction counts the reduced sums only once."""
+        self._is_reduced = False
+        if not self._runtime.ranks.is_rank_zero:
+            self._model.zero_grad()  # also of the parameters that the optimizer does not have
+            self._reset_sums()
 
     def clear(self) -> None:
         """Reset the accumulation state for the next update."""
