@@ -23,7 +23,7 @@ from llama_c4.config.sweep import check_first_job
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import
-from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero
+from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero, share_startup_errors
 
 
 @restore_process_state()
@@ -54,6 +54,7 @@ def train(config: RunConfig | DictConfig) -> Path:
     return folder
 
 
+@share_startup_errors()
 def _train_config(config: RunConfig, *, standalone: bool) -> int:
     from llama_c4.run.data_checks import is_done, open_run_inputs
     from llama_c4.run.hydra.job import describe_job, run_hydra_job
@@ -94,6 +95,7 @@ def train_single_run(overrides: Sequence[str]) -> int:
         return run_agent_command(config, train) if is_sweep_trial(config) else train(config)
 
 
+@report_errors_on_rank_zero()
 def train_sweep(overrides: Sequence[str]) -> int:
     """Train every run of a sweep, and return the exit code."""
     check_first_job(overrides)
@@ -130,7 +132,8 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
             f"Use --resume {enclosing_run}, or start a new run from this checkpoint with training.branch_from={folder}"
         )
     with report_errors_on_rank_zero():
-        config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *overrides])
+        launched = ["runtime.processes=1"] if read_rank_info().size > 1 else []
+        config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *launched, *overrides])
         if read_rank_info().rank == 0 and config.run.code_change == "accept":
             resolve_code_changes([(config, folder)])
         if config.run.on_finished != "restart" and is_finished(config, folder):  # the token cache may be gone

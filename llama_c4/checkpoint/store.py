@@ -36,7 +36,7 @@ from llama_c4.checkpoint.paths import (
     list_recovery_checkpoints,
 )
 from llama_c4.checkpoint.resume import index_checkpoints
-from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
+from llama_c4.config.errors import CheckpointError, DivergedError, RankError, TrainingError
 from llama_c4.config.schema import TrainingConfig
 from llama_c4.runtime.atomic_io import describe_write_error, make_folder, move_aside
 from llama_c4.training_plan import Progress, Update
@@ -62,7 +62,6 @@ class CheckpointStore:
         kind: str = KIND_ORDINARY,
         worker_weights: Callable[[], Mapping[int, Mapping[str, Tensor]]] = dict,
         saving: Callable[[], AbstractContextManager[object]] = nullcontext,
-        broadcast: Callable[[bool], bool] = bool,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Set up the store and start the recovery timer.
@@ -76,8 +75,6 @@ class CheckpointStore:
             worker_weights: Returns each worker's state dict in simulated decentralized training, for epoch checkpoints.
             saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
                 counted as training time.
-            broadcast: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which must take part in
-                gathering the state.
             clock: Returns the time in seconds, for the recovery timer.
         Raises:
             ConfigError: A requested checkpoint epoch does not exist.
@@ -89,7 +86,7 @@ class CheckpointStore:
         self._header, self._components = header, components
         self._weights, self._worker_weights, self._kind = weights, worker_weights, kind
         self._log = log
-        self._saving, self._broadcast = saving, broadcast
+        self._saving = saving
         self._clock = clock
         self._saved_at = clock()
         self._writer = AsyncWriter()
@@ -104,7 +101,7 @@ class CheckpointStore:
     def save_recovery_if_due(self, progress: Progress) -> None:
         """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between micro-batches."""
         self.raise_if_failed()
-        if self._broadcast(self.is_recovery_due):
+        if self.is_recovery_due:
             self.save_recovery_async(progress)
 
     @property
@@ -252,7 +249,7 @@ class CheckpointStore:
         """Extend the error message of a failed save with the path of the latest intact checkpoint."""
         try:
             yield
-        except DivergedError:  # detected while collecting the state; not a write error
+        except (DivergedError, RankError):  # detected while collecting the state; not a write error
             raise
         except (TrainingError, OSError) as error:
             reason = describe_write_error(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)

@@ -20,6 +20,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from llama_c4.config.errors import ConfigError
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 OWNER_VARIABLE = "LLAMA_C4_RANK_OWNER"
 """Names the process that has taken the environment's rank, so that its children do not take it too."""
+AGENT_STORE_VARIABLE = "TORCHELASTIC_USE_AGENT_STORE"
 LOOPBACK = "127.0.0.1"
 _STEP_PORTS = range(20000, 29000)
 """The ports for SLURM steps: below torch's default ports and Linux's ephemeral range."""
@@ -144,7 +146,7 @@ def _is_multi_task_step() -> bool:
         return False
     # `srun --ntasks=4 --pty bash` gives a terminal to one task. A command typed there has no peers.
     if "SLURM_PTY_PORT" in os.environ and os.environ.get("SLURM_TASK_PID") != str(os.getpid()):
-        with suppress(OSError), open("/dev/tty"):
+        with suppress(OSError), Path("/dev/tty").open():
             return False
     return True
 
@@ -171,11 +173,20 @@ def _check_agreement(variables: _Variables, rank: int, size: int) -> None:
     if variables is not _TORCH:
         if env.get(_TORCH.size, str(size)) != str(size):
             raise ConfigError(f"WORLD_SIZE={env[_TORCH.size]} contradicts {variables.size}={size}. Unset WORLD_SIZE.")
-    elif "TORCHELASTIC_RUN_ID" not in env and _is_multi_task_step() and env[_SLURM.size] == str(size):
-        if env[_SLURM.rank] != str(rank):
-            raise ConfigError(
-                f"RANK={rank} contradicts SLURM_PROCID={env[_SLURM.rank]}. Unset RANK: srun's tasks find their ranks."
-            )
+        return
+    is_one_rank_per_task = "TORCHELASTIC_RUN_ID" not in env and _is_multi_task_step() and env[_SLURM.size] == str(size)
+    if is_one_rank_per_task and env[_SLURM.rank] != str(rank):
+        raise ConfigError(f"RANK={rank} contradicts SLURM_PROCID={env[_SLURM.rank]}. Unset RANK; srun provides it.")
+
+
+def uses_agent_store() -> bool:
+    """Check whether torchrun's agent, and not rank 0, hosts the key-value store at the master address."""
+    return os.environ.get(AGENT_STORE_VARIABLE) == "True"
+
+
+def has_own_threads() -> bool:
+    """Check whether OMP_NUM_THREADS is meant for this rank only, as in a task of srun."""
+    return _select_variables() is _SLURM and "OMP_NUM_THREADS" in os.environ
 
 
 def read_master_address() -> tuple[str, int]:

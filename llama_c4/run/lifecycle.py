@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast, final
@@ -15,6 +14,7 @@ import torch
 
 from llama_c4.checkpoint.components import OBSERVER_PREFIX
 from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
+from llama_c4.checkpoint.format import read_checkpoint
 from llama_c4.checkpoint.origin import get_source, write_origin
 from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.run_folder import RunFolder
@@ -35,12 +35,14 @@ from llama_c4.run.build import (
     count_micro_step_blocks,
     select_validated_models,
 )
+from llama_c4.run.data_parallel.coordination import RankZeroProbe, build_agreement_rule
+from llama_c4.run.data_parallel.follower import send_position
 from llama_c4.run.extensions import CALLBACKS_COMPONENT, build_callback_runner
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
 from llama_c4.run.model_tokenizer import describe_tokenizer
 from llama_c4.run.optimizer_checks import describe_optimizer
-from llama_c4.run.probes import SharedContext, Trainable, build_probes
+from llama_c4.run.probes import SharedContext, Trainable, build_evaluation_probes, build_probes
 from llama_c4.run.samples import write_samples
 from llama_c4.run.shared_trunk import TrunkSharing
 from llama_c4.run.sources.start import Start
@@ -65,18 +67,6 @@ from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.reproducibility import check_reproducibility
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
-
-
-@dataclass(frozen=True)
-class ResumePoint:
-    """The message that rank 0 broadcasts before the first update.
-
-    Attributes:
-        checkpoint: The file to resume from, or None to train from scratch.
-    """
-
-    checkpoint: Path | None
-
 
 Phase = Callable[[str], AbstractContextManager[object]]
 """Phase name → context whose duration is not counted as training time."""
@@ -188,6 +178,11 @@ class Run:
         )
         self.store.on_update = self.trunk.save_if_due
         self.probes = build_probes(config, shared, engine, folder.path, recorder, self.logger.message)
+        self.ranks = self.runtime.ranks
+        if self.ranks.size > 1:
+            num_shared = len(build_evaluation_probes(config.topology, config.evaluation, shared))
+            self.probes[num_shared:] = [RankZeroProbe(probe, self.ranks) for probe in self.probes[num_shared:]]
+            self.ranks.call_before_forced_exit(self.record_failure)
 
     def execute(self) -> int:
         """Restore, train, evaluate and write the result. Return the exit code; status.json records the outcome."""
@@ -195,7 +190,7 @@ class Run:
         try:
             with self.record_failures():
                 try:
-                    with self.logger.phase("startup"):
+                    with self.logger.phase("startup"), self.ranks.long_work():
                         self._restore()
                         if self.callbacks is not None:
                             self.callbacks.start_training()
@@ -213,10 +208,13 @@ class Run:
                         probes=self.probes,
                         stop=self.stop,
                         hooks=self.callbacks,
+                        ranks=self.ranks,
+                        agrees_after=build_agreement_rule(self.config, self.ranks),
                     )
                 except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
                     is_done = False
                 exit_code = self.finish() if is_done else self.handle_stop()
+            self.ranks.finish(is_stopped=exit_code != 0)
             return exit_code
         finally:
             self.close(exit_code)
@@ -227,14 +225,18 @@ class Run:
         self.logger.close(exit_code)
 
     def _restore(self) -> None:
-        """Load the latest checkpoint, if any, and broadcast its path to the other ranks."""
-        if (trunk := self.trunk.load()) is not None:
-            self.trunk.adopt(trunk)
-        if (path := self.start_from_source()) is None:
-            self.checkpoint_loader.load_latest()
-        loaded_checkpoint = self.checkpoint_loader.loaded
-        self.runtime.ranks.broadcast(ResumePoint(path if loaded_checkpoint is None else loaded_checkpoint.path))
-        self.begin()
+        """Load the latest checkpoint, if any, and send its state to the other ranks."""
+        with self.ranks.rank_zero_work():
+            if (trunk := self.trunk.load()) is not None:
+                self.trunk.adopt(trunk)
+            if (path := self.start_from_source()) is None:
+                self.checkpoint_loader.load_latest()
+            elif self.ranks.size > 1 and not isinstance(self.engine, PackedEngine):
+                # A branch changes optimizer options after loading the source, and only on this rank.
+                self.engine.load_state_dict(read_checkpoint(path).parts["engine"])
+            self.begin()
+        if self.ranks.size > 1:
+            send_position(self.ranks, self.progress, self.stream, self.callbacks)
 
     def start_from_source(self) -> Path | None:
         """Give a run without checkpoints the state of its source, if any, and return the checkpoint that saves it."""
@@ -258,7 +260,7 @@ class Run:
         """Check that a full-batch run is reproducible, and broadcast the scales of its gradient accumulator."""
         trainer = self.config.trainer
         assert isinstance(trainer, FullBatchConfig)
-        try:
+        with self.ranks.rank_zero_work():
             check_reproducibility(
                 engine,
                 self.stream,
@@ -268,14 +270,11 @@ class Run:
                 run_dir=self.folder.path,
                 max_rechecked=trainer.rechecked_micro_batches,
                 is_deterministic=self.runtime.deterministic,
-                # Poll only the local flag: the other ranks are waiting in the broadcast below.
                 stop_requested=lambda: self.stop.reason is not None,
                 log=self.logger.message,
             )
-        except Stopped:
-            self.runtime.ranks.broadcast(None)
-            raise
-        self.runtime.ranks.broadcast((engine.calibration,))
+        self.ranks.agree()
+        self.ranks.broadcast(engine.calibration)
 
     def begin(self) -> None:
         """Record that the run has started or resumed, and log a summary, after any checkpoint has been loaded."""
@@ -322,7 +321,7 @@ class Run:
         if self.config.evaluation.full_at_end:
             try:
                 with (
-                    treat_compiler_error_as_stop(lambda: self.stop.requested),
+                    treat_compiler_error_as_stop(lambda: self.ranks.stop_after_compiler_error(self.stop)),
                     self.logger.phase(FINAL_EVALUATION_PHASE),
                 ):
                     models = select_validated_models(self.config.topology, self.config.evaluation)
@@ -333,7 +332,8 @@ class Run:
                 return self.handle_stop()
             self.logger.log_record(record)
         if self.callbacks is not None:
-            self.callbacks.end_training(record)
+            with self.ranks.long_work():
+                self.callbacks.end_training(record)
         if batch_loss_sums is not None:
             write_validation_sums(self.folder.path, self.progress.update, batch_loss_sums)
         self._log_dynamics_time()
@@ -341,7 +341,8 @@ class Run:
         self._write_status("finished")
         self._is_finished = True
         self.store.finish()
-        self._write_samples()  # last, so that a kill during sampling does not lose the evaluation
+        with self.ranks.rank_zero_work():
+            self._write_samples()  # last, so that a kill during sampling does not lose the evaluation
         return 0
 
     def _write_samples(self) -> None:
@@ -367,7 +368,8 @@ class Run:
     def handle_stop(self) -> int:
         """Mark the run as interrupted after a stop request, and return the exit code."""
         if self.progress.update == self.plan.num_updates:
-            self.store.save_recovery(self.progress)
+            with suppress(Stopped), self.ranks.rank_zero_work():
+                self.store.save_recovery(self.progress)
         message = f"stopped by {self.stop.reason}; run the same command to resume"
         self._write_status("interrupted", message)
         self.logger.message(message)
@@ -381,7 +383,7 @@ class Run:
             TrainingError: In place of torch's out-of-memory error.
         """
         try:
-            with translate_oom_error(self.runtime):
+            with self.ranks.translate_errors(), translate_oom_error(self.runtime):
                 yield
         except BaseException as error:
             self.record_failure(error)
@@ -394,7 +396,7 @@ class Run:
         if isinstance(error, TrainingError):
             self._write_status("diverged" if isinstance(error, DivergedError) else "failed", str(error))
             self._log.message(str(error))
-        elif isinstance(error, KeyboardInterrupt):
+        elif isinstance(error, KeyboardInterrupt | Stopped):
             self._write_status("interrupted", "interrupted without saving; run the same command to resume")
         else:
             self._write_status("failed", f"{type(error).__name__}: {error}")

@@ -17,7 +17,7 @@ from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED, read_checkpoi
 from llama_c4.checkpoint.header import CheckpointHeader, Position
 from llama_c4.checkpoint.paths import TRUNK_FILE, get_recovery_path, list_checkpoints
 from llama_c4.checkpoint.run_folder import read_status
-from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
+from llama_c4.config.errors import CheckpointError, DivergedError, RankError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.metrics.logger import RunLogger
@@ -185,7 +185,7 @@ class TrunkSharing:
                 part = {"trunk": self._own.to_json(), "records": self._logger.read_records()}
                 state_dicts = self._components.collect() | {TRUNK_PART: part}
                 self._write(self._folder / TRUNK_FILE, _get_position(self._own), state_dicts)
-        except DivergedError:  # detected while collecting the state; not a write error
+        except (DivergedError, RankError):  # detected while collecting the state; not a write error
             raise
         except TrainingError as error:
             self._logger.message(f"warning: longer runs cannot start from this run's trunk: {error}")

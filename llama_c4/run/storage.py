@@ -197,7 +197,6 @@ def build_checkpointing(
         kind=kind,
         worker_weights=lambda: _collect_worker_weights(engine),
         saving=saving,
-        broadcast=shared.runtime.ranks.broadcast,
     )
     return loader, store
 

@@ -1,6 +1,6 @@
 """Resolve the `runtime` settings and configure the process: ranks, device, precision, determinism and threads.
 
-In a run, only this module, `compile_cache`, `process_state` and `torchrun_env` read environment variables.
+In a run, only this module, `compile_cache`, `process_state`, `torchrun_env` and `config.world` read environment variables.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Ru
         torch.autograd.set_multithreading_enabled(False)
     allocator = configure_allocator(config.allocator, on_cpu=device.type == "cpu")
     mkl = configure_mkl(config.mkl, on_cpu=device.type == "cpu")
-    threads = config.threads or max(1, count_usable_threads() // ranks.local_size)
+    threads = config.threads or max(1, count_usable_threads() // ranks.num_core_sharers)
     undo_after_call(torch.set_num_threads, torch.get_num_threads())
     torch.set_num_threads(threads)
     is_compiled = should_compile(config, device.type)
@@ -178,16 +178,24 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
     device = resolve_device_type(choice)
     if device.type != "cuda" or ranks.size == 1:
         return device
-    num_processes, num_gpus = ranks.local_size, torch.cuda.device_count()
-    if num_processes > num_gpus:
-        raise ConfigError(
-            f"runtime.processes: the {num_processes} processes on this machine need one GPU each, but the GPU count is "
-            f"{num_gpus}. Start at most {num_gpus} per machine, or set runtime.device=cpu."
-        )
+    # With `srun --gpus-per-task=1`, every rank sees only its own GPU, as number 0.
+    num_gpus = torch.cuda.device_count()
+    device = torch.device("cuda", ranks.local_rank % num_gpus)
     if is_library_call():
         undo_after_call(torch.cuda.set_device, torch.cuda.current_device())
-    torch.cuda.set_device(ranks.local_rank)
-    return torch.device("cuda", ranks.local_rank)
+    torch.cuda.set_device(device)
+    # The instances of a partitioned GPU (MIG) may report the same UUID, but are selected by name.
+    instances = "".join(name for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if "MIG" in name)
+    gpus = list(
+        zip(ranks.hosts, ranks.gather(f"{torch.cuda.get_device_properties(device).uuid}{instances}"), strict=True)
+    )
+    if shared_host := next((gpu[0] for gpu in gpus if gpus.count(gpu) > 1), None):
+        on_host = [gpu for gpu in gpus if gpu[0] == shared_host]
+        raise ConfigError(
+            f"runtime.processes: the {len(on_host)} processes on {shared_host} need one GPU each, but the GPU count is "
+            f"{len(set(on_host))}. Start at most {len(set(on_host))} per machine, or set runtime.device=cpu."
+        )
+    return device
 
 
 def resolve_device_type(choice: str) -> torch.device:

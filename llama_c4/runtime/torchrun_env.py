@@ -1,55 +1,48 @@
-"""Read and build torchrun's environment variables, before the process group exists. Does not import torch."""
+"""Set torchrun's environment variables, and report the errors of several ranks once. Does not import torch."""
 
 from __future__ import annotations
 
 import os
 import socket
-import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import NamedTuple
+from contextlib import contextmanager, suppress
 
-from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.errors import TrainingError, UserError
+from llama_c4.config.world import RankInfo as RankInfo
+from llama_c4.config.world import read_rank_info as read_rank_info
 
 TORCHRUN_ENV_VARS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 """The variables that torchrun sets for each process."""
 ERROR_DELAY_SECONDS = 30.0
-"""Time that the other ranks wait for rank 0 to raise and report the same error."""
+"""The longest time that a rank with an error waits for the other ranks."""
 
 
-class RankInfo(NamedTuple):
-    """A process's rank and the number of processes (`size`), globally and on its machine. Defaults to one process."""
+class _LastFailure:
+    """The failure that ended this process's latest rendezvous or process group, if any.
 
-    rank: int = 0
-    size: int = 1
-    local_rank: int = 0
-    local_size: int = 1
-
-
-def read_rank_info() -> RankInfo:
-    """Read this process's rank from the environment. Raises ConfigError if the variables are invalid."""
-    if not all(name in os.environ for name in TORCHRUN_ENV_VARS):
-        return RankInfo()
-    values = [os.environ[name] for name in TORCHRUN_ENV_VARS[:4]]
-    if all(number.isdecimal() for number in values):
-        info = RankInfo(*map(int, values))
-        if info.rank < info.size and info.local_rank < info.local_size:
-            return info
-    assignments = " ".join(f"{name}={value}" for name, value in zip(TORCHRUN_ENV_VARS, values, strict=False))
-    raise ConfigError(
-        f"{assignments} in the environment: expected integers with RANK < WORLD_SIZE and "
-        "LOCAL_RANK < LOCAL_WORLD_SIZE. Unset them, or let torchrun set them."
-    )
-
-
-def wait_for_rank_zero_error() -> None:
-    """Sleep on ranks other than 0 before reporting an error, so that an error common to all ranks is printed once.
-
-    Rank 0 reports the error and exits, and the launcher then terminates the sleeping ranks. If this function returns on
-    another rank, the error was specific to that rank.
+    Its connections stay open until the next rendezvous, so that the other ranks can wait for rank 0 to exit.
     """
-    if read_rank_info().rank > 0:
-        time.sleep(ERROR_DELAY_SECONDS)
+
+    def __init__(self) -> None:
+        self.is_shared = self.is_known_to_rank_zero = False
+        self._connections: Mapping[int, socket.socket] = {}
+
+    def record(self, connections: Mapping[int, socket.socket], *, is_known_to_rank_zero: bool) -> None:
+        self.is_shared, self.is_known_to_rank_zero, self._connections = True, is_known_to_rank_zero, connections
+
+    def clear(self) -> None:
+        for connection in self._connections.values():
+            connection.close()
+        self.is_shared, self.is_known_to_rank_zero, self._connections = False, False, {}
+
+    def wait_for_rank_zero(self) -> None:
+        with suppress(OSError):
+            self._connections[0].settimeout(ERROR_DELAY_SECONDS)
+            while self._connections[0].recv(1 << 16):
+                pass
+
+
+last_failure = _LastFailure()
 
 
 def build_rank_environments(size: int) -> list[dict[str, str]]:
@@ -62,12 +55,33 @@ def build_rank_environments(size: int) -> list[dict[str, str]]:
 
 
 @contextmanager
-def report_errors_on_rank_zero() -> Iterator[None]:
-    """Let rank 0 report an error that all ranks raise; see `wait_for_rank_zero_error`."""
+def share_startup_errors() -> Iterator[None]:
+    """Pass an error that precedes the rendezvous on to the other ranks, which would otherwise wait for this rank."""
+    last_failure.clear()
     try:
         yield
-    except (UserError, TrainingError):
-        wait_for_rank_zero_error()
+    except (UserError, TrainingError) as error:
+        with suppress(UserError, TrainingError):
+            if not last_failure.is_shared and (info := read_rank_info()).size > 1:
+                from llama_c4.runtime.rendezvous import meet
+
+                meet(info, timeout_seconds=ERROR_DELAY_SECONDS, error=error)
+        raise
+
+
+@contextmanager
+def report_errors_on_rank_zero() -> Iterator[None]:
+    """Let only rank 0 print an error that ends the command on all ranks.
+
+    The other ranks exit after rank 0, because a launcher may kill all ranks once one has failed.
+    """
+    try:
+        with share_startup_errors():
+            yield
+    except (UserError, TrainingError) as error:
+        if last_failure.is_known_to_rank_zero and read_rank_info().rank > 0:
+            last_failure.wait_for_rank_zero()
+            raise SystemExit(error.exit_code) from None
         raise
 
 

@@ -258,6 +258,10 @@ class CallbackRunner:
         """Keep a saved state for `start_training`. Callbacks may be added and removed when a run resumes."""
         self._started_update, self._saved = state["started_update"], state["callbacks"]
 
+    def get_loaded_state(self) -> dict[str, Any]:
+        """Return the state that `load_state_dict` has kept, to send it to other ranks before `start_training`."""
+        return {"started_update": self._started_update, "callbacks": self._saved}
+
 
 def _is_same_state(first: Any, second: Any) -> bool:
     """Compare two encoded states. NaN equals NaN."""

@@ -153,6 +153,7 @@ class AccumulatingEngine:
         divergence_check: Checks the loss and gradient norm of every update.
         observer: Optional hooks. Set it before the first update.
         communication: Counts bytes sent and waiting time; None if the engine does not communicate.
+        collective_methods: The methods that, with several ranks, all ranks must call together.
         sums: The accumulation state of the current update, such as gradients, the loss sum and counters. After a CUDA
             graph replay, the replay's result is assigned to it.
     """
@@ -161,6 +162,7 @@ class AccumulatingEngine:
     divergence_check: DivergenceCheck
     observer: UpdateObserver | None = None
     communication: CommunicationCounter | None = None
+    collective_methods: tuple[str, ...] = ("state_dict",)
     sums: Any
 
     @property

@@ -13,8 +13,8 @@ from typing import Protocol
 
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
+from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import Stop, Stopped
-from llama_c4.trainer.checks import RanksOutOfSync
 from llama_c4.trainer.engine import Engine, Probe, Record, StepOutcome
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 
@@ -72,6 +72,8 @@ def train(
     probes: Sequence[Probe],
     stop: Stop,
     hooks: Hooks | None = None,
+    ranks: Ranks = SINGLE_PROCESS,
+    agrees_after: Callable[[Update], bool] | None = None,
 ) -> bool:
     """Train from `progress` until the plan is complete or a stop is requested.
 
@@ -81,6 +83,9 @@ def train(
     The recovery checkpoint is therefore taken between two micro-steps, between an update and its probes, or between
     two updates. A resumed run continues from exactly that point.
 
+    With several ranks, each check is an agreement point (see `Ranks.agree`), and rank 0 saves just before it. No check
+    follows an update's last micro-step, whose gradients are already summed across the ranks.
+
     Args:
         progress: Position to start from. Updated in place.
         micro_batch_size: Sequences per micro-step. The last micro-step of an update may have fewer.
@@ -88,10 +93,11 @@ def train(
         probes: Measurements to take after updates.
         hooks: The user's callbacks, if any.
         stop: Reports a stop request, e.g. from a signal or a time limit.
+        agrees_after: Limits the ranks' agreement points to the ends of the updates that it selects.
 
     Returns:
         True if training is complete. False if it was stopped, in which case a recovery checkpoint has been saved unless
-        the ranks were out of sync.
+        the stop interrupted compilation on one of several ranks.
 
     Raises:
         TrainingError: Training cannot continue, e.g. because it diverged. Existing checkpoints are left intact.
@@ -105,14 +111,25 @@ def train(
             for record in records:
                 logger.log_record(record)
             if hooks:
-                hooks.end_probes(update, records)
+                if update.ends_epoch:  # no rank may run callbacks for probes that rank 0 has to repeat
+                    ranks.agree()
+                with ranks.long_work():
+                    hooks.end_probes(update, records)
         progress.observed = update.number  # the last update whose probes have finished
-        checkpoints.save_if_due(progress, update)
+        with ranks.rank_zero_work():
+            checkpoints.save_if_due(progress, update)
+
+    def agree() -> None:
+        with ranks.rank_zero_work():
+            checkpoints.save_recovery_if_due(progress)
+        if stop.requested:
+            raise Stopped
 
     try:
-        with treat_compiler_error_as_stop(lambda: stop.requested):
+        with treat_compiler_error_as_stop(lambda: ranks.stop_after_compiler_error(stop)):
             if progress.observed < progress.update:  # the run was stopped before this update's probes finished
                 run_probes_and_save(plan.update(progress.update - 1))
+                ranks.agree()
             for update in plan.remaining(progress):
                 # Gradient accumulation.
                 while progress.sequences < update.end_block:
@@ -122,9 +139,13 @@ def train(
                     with hooks.micro_batch(batch, update) if hooks else nullcontext():
                         engine.accumulate(batch, update)
                     progress.advance(num_sequences)
-                    if stop.requested:
-                        raise Stopped
-                    checkpoints.save_recovery_if_due(progress)
+                    if ranks.size == 1:
+                        if stop.requested:
+                            raise Stopped
+                        checkpoints.save_recovery_if_due(progress)
+                    elif agrees_after is None and not batch.ends_update:
+                        agree()
+                    ranks.report_progress()
 
                 # Optimizer step.
                 lr = get_lr(update)
@@ -134,14 +155,17 @@ def train(
                 if hooks:
                     hooks.end_update(update, outcome, lr)
                 run_probes_and_save(update)
-                if stop.requested:
-                    raise Stopped
+                if ranks.size == 1:
+                    if stop.requested:
+                        raise Stopped
+                elif agrees_after is None or agrees_after(update):
+                    agree()
     except Stopped:
-        # Ranks fall out of sync only if the stop interrupts compilation, which happens in the first micro-step after
-        # starting or resuming. The previous checkpoint is then still up to date.
-        with suppress(RanksOutOfSync):
+        with suppress(Stopped), ranks.rank_zero_work():  # raised again if the ranks stop without an agreement
             checkpoints.save_recovery(progress)
         return False
 
-    checkpoints.save_final(progress)
+    with ranks.rank_zero_work():
+        checkpoints.save_final(progress)
+    ranks.agree()
     return True

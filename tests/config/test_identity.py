@@ -59,7 +59,7 @@ OTHER_CHANGES = {
     "runtime.optimizer_kernel": "plain", "runtime.threads": "2", "runtime.allocator": "retain",
     "runtime.fit_micro_batch": "false", "runtime.mkl": "avx512", "runtime.batch_workers": "true",
     "runtime.processes": "2", "runtime.tuned_for": "x", "runtime.cuda_graph": "true",
-    "runtime.recompute": "true",
+    "runtime.recompute": "true", "runtime.timeout_minutes": "1", "runtime.sync_every": "2",
     "logging.log_every": "1",
     "logging.tensorboard": "true",
     "logging.progress": "plain", "logging.wandb.mode": "offline", "logging.wandb.project": "x",

@@ -343,10 +343,11 @@ def check_data_parallel(config: RunConfig) -> Iterator[str]:
     if conflict := find_process_conflict(config.runtime):
         yield conflict
     num_processes = world_size(config.runtime)
-    if num_processes > 1 and isinstance(config.topology, PackedConfig):
+    if isinstance(config.topology, PackedConfig) and (workers := config.topology.num_workers) % num_processes:
+        divisors = ", ".join(str(size) for size in range(1, workers + 1) if workers % size == 0)
         yield (
-            f"runtime.processes={num_processes}: data parallelism does not support packed workers, which train in one "
-            "process. Set runtime.processes=1, or select topology=sync."
+            f"{describe_world(config.runtime)}: every rank holds the same number of packed workers, so the number of "
+            f"ranks must divide topology.num_workers={workers}. Use one of {divisors}."
         )
     if num_processes > 1 and measures_micro_batches(config.trainer, config.dynamics):
         yield (

@@ -1,7 +1,7 @@
 """The training loop of data-parallel ranks other than 0, which compute their share of the work and write nothing.
 
 Rank 0 owns the run folder, records, checkpoints and console output. The other ranks run the same loop and take part in
-its all-reduces, stop decisions and checkpoint collectives.
+its all-reduces and agreement points. They get all saved state from rank 0, so they need not see the run folder.
 """
 
 from __future__ import annotations
@@ -10,19 +10,21 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import final
 
-from llama_c4.checkpoint.components import OBSERVER_PREFIX, RNG_KEY
-from llama_c4.checkpoint.format import read_checkpoint
+import torch
+
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.evaluation.probe import run_final_validation
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import Engine, count_micro_step_blocks, select_validated_models
-from llama_c4.run.extensions import CALLBACKS_COMPONENT, build_callback_runner
+from llama_c4.run.data_parallel.coordination import build_agreement_rule
+from llama_c4.run.extensions import build_callback_runner
 from llama_c4.run.probes import SharedContext, build_evaluation_probes
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.distributed import Ranks
-from llama_c4.runtime.seeding import restore_rng_state
+from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
+from llama_c4.trainer.callback_runner import CallbackRunner
 from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import train
@@ -41,22 +43,14 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
     callbacks = build_callback_runner(
         config, shared, engine, progress, folder, lambda record: None, lambda message: None
     )
-    resume_point = ranks.broadcast(None)  # receive rank 0's ResumePoint
-    if resume_point.checkpoint is not None:
-        state_dicts = read_checkpoint(resume_point.checkpoint).parts
-        engine.load_state_dict(state_dicts["engine"])
-        progress.load_state_dict(state_dicts["progress"])
-        restore_rng_state(state_dicts[RNG_KEY])  # an optimizer that draws random numbers must agree across ranks
-        if callbacks is not None and (state := state_dicts.get(OBSERVER_PREFIX + CALLBACKS_COMPONENT)):
-            callbacks.load_state_dict(state)
-    if callbacks is not None:
-        callbacks.start_training()
-    if isinstance(engine, FullBatchEngine):
-        # Receive the scales of rank 0's fixed-point gradient accumulator. None means that rank 0 was stopped.
-        if (calibration := ranks.broadcast(None)) is None:
-            return EXIT_STOPPED
-        (engine.calibration,) = calibration
     try:
+        with ranks.long_work():
+            _receive_position(ranks, progress, stream, callbacks)
+            if callbacks is not None:
+                callbacks.start_training()
+        if isinstance(engine, FullBatchEngine):
+            ranks.agree()
+            engine.calibration = ranks.broadcast(None)  # the scales of the fixed-point gradient accumulator
         is_done = train(
             engine,
             stream,
@@ -64,15 +58,17 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
             progress,
             micro_batch_size=count_micro_step_blocks(config, ranks),
             get_lr=build_lr_function(config.optim, config.lr_schedule, shared.plan),
-            checkpoints=_FollowerCheckpoints(engine, ranks),
+            checkpoints=_NullCheckpoints(),
             logger=_NullLogger(),
             probes=build_evaluation_probes(config.topology, config.evaluation, shared),
             stop=shared.stop,
             hooks=callbacks,
+            ranks=ranks,
+            agrees_after=build_agreement_rule(config, ranks),
         )
         record: Record = {}
         if is_done and config.evaluation.full_at_end:
-            with treat_compiler_error_as_stop(lambda: shared.stop.requested):
+            with treat_compiler_error_as_stop(lambda: ranks.stop_after_compiler_error(shared.stop)):
                 record, _ = run_final_validation(
                     shared.validator,
                     engine,
@@ -81,34 +77,41 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
                     models=select_validated_models(config.topology, config.evaluation),
                 )
         if is_done and callbacks is not None:
-            callbacks.end_training(record)
+            with ranks.long_work():
+                callbacks.end_training(record)
     except Stopped:
         is_done = False
-    return 0 if is_done else shared.stop.exit_code
+    ranks.finish(is_stopped=not is_done)
+    return 0 if is_done else shared.stop.exit_code or EXIT_STOPPED
+
+
+def send_position(ranks: Ranks, progress: Progress, stream: BlockStream, callbacks: CallbackRunner | None) -> None:
+    """Send the rest of rank 0's state to the other ranks, whose engines have loaded what rank 0's engine has loaded."""
+    rng_state = get_rng_state()  # an optimizer that draws random numbers must agree across ranks
+    rng_state["cuda"] = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+    callback_state = None if callbacks is None else callbacks.get_loaded_state()
+    ranks.agree()
+    ranks.broadcast_state((progress.state_dict(), stream.state_dict(progress.sequences), callback_state, rng_state))
+
+
+def _receive_position(ranks: Ranks, progress: Progress, stream: BlockStream, callbacks: CallbackRunner | None) -> None:
+    ranks.agree()
+    progress_state, stream_state, callback_state, rng_state = ranks.broadcast_state(None)
+    progress.load_state_dict(progress_state)
+    stream.check_state(stream_state)  # keeps the length of a pass if the cache was extended
+    if callbacks is not None:
+        callbacks.load_state_dict(callback_state)
+    restore_rng_state(rng_state | {"cuda": rng_state["cuda"] * torch.cuda.device_count()})
 
 
 @final
-class _FollowerCheckpoints:
-    """The training loop's `Checkpoints` for ranks other than 0.
+class _NullCheckpoints:
+    """`Checkpoints` for the loop that save nothing. Rank 0 requests what it needs at an agreement point."""
 
-    It writes nothing, but joins the collectives that gather the state for rank 0's checkpoints.
-    """
-
-    def __init__(self, engine: Engine, ranks: Ranks) -> None:
-        self._engine, self._ranks = engine, ranks
-
-    def save_if_due(self, progress: Progress, update: Update) -> None:
-        """Do nothing: between updates, rank 0 already has the complete state."""
-
-    def save_recovery(self, progress: Progress) -> None:
-        self._engine.state_dict()  # called only for its collectives
-
-    def save_recovery_if_due(self, progress: Progress) -> None:
-        if self._ranks.broadcast(None):
-            self.save_recovery(progress)
-
-    def save_final(self, progress: Progress) -> None:
-        """Do nothing: after the last update, rank 0 already has the complete state."""
+    def save_if_due(self, progress: Progress, update: Update) -> None: ...
+    def save_recovery(self, progress: Progress) -> None: ...
+    def save_recovery_if_due(self, progress: Progress) -> None: ...
+    def save_final(self, progress: Progress) -> None: ...
 
 
 @final

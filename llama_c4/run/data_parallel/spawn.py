@@ -8,20 +8,21 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from llama_c4.config.compose import parse_config, to_yaml
+from llama_c4.config.errors import RankError
 from llama_c4.config.schema import RunConfig
-from llama_c4.log import get_logger
+from llama_c4.config.world import AGENT_STORE_VARIABLE
 from llama_c4.run.hydra.job import HydraJob, find_active_job
-from llama_c4.runtime.torchrun_env import build_rank_environments, override_environment
-
-logger = get_logger(__name__)
+from llama_c4.runtime.torchrun_env import build_rank_environments, last_failure, override_environment
 
 CHILD_SCRIPT = """
-import sys
+import ctypes, signal, sys
+if sys.platform == "linux":  # PR_SET_PDEATHSIG: end with rank 0, even while frozen
+    ctypes.CDLL(None).prctl(1, int(signal.SIGKILL))
 from llama_c4.runtime.torch_import import fast_torch_import
 with fast_torch_import():
     import torch._dynamo
@@ -30,15 +31,25 @@ sys.exit(run_local_rank())
 """
 GRACE_SECONDS = 20.0
 """Time that a rank gets to exit by itself after another rank has exited."""
-_HANG_MESSAGE = "another process of this run has exited and rank 0 is blocked; run the same command to resume"
 
 
 @contextmanager
-def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[None]:
-    """Spawn the other ranks, and give this process rank 0's torchrun variables for the duration of the block."""
-    rank_zero_env, *other_envs = build_rank_environments(config.runtime.processes)
+def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[Callable[[], None]]:
+    """Spawn the other ranks, and give this process rank 0's torchrun variables for the duration of the block.
+
+    Yields:
+        A function for the rendezvous to poll, which raises RankError if a spawned rank has exited.
+    """
+    rank_zero_env, *other_envs = (
+        {**variables, AGENT_STORE_VARIABLE: None} for variables in build_rank_environments(config.runtime.processes)
+    )
     processes: list[subprocess.Popen[str]] = []
-    done = threading.Event()
+
+    def check_alive() -> None:
+        for rank, process in enumerate(processes, start=1):
+            if (code := process.poll()) is not None:
+                raise RankError(f"another process of this run (rank {rank}) has exited with code {code} at its start.")
+
     try:
         for variables in other_envs:
             with override_environment(variables):
@@ -50,16 +61,14 @@ def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[None]:
                 )
         for process in processes:
             _send_run(process, config, folder)
-        threading.Thread(target=_exit_if_rank_fails, args=(processes, done), daemon=True).start()
         with override_environment(rank_zero_env):
-            yield
+            yield check_alive
     except BaseException:  # the run has failed, so do not wait for a clean exit
         for process in processes:
             process.kill()
         raise
     finally:
-        done.set()
-        _shut_down(processes)
+        _shut_down(processes, 0.0 if last_failure.is_shared else GRACE_SECONDS)
 
 
 def receive_run() -> tuple[RunConfig, Path, HydraJob | None]:
@@ -82,14 +91,14 @@ def _send_run(process: subprocess.Popen[str], config: RunConfig, folder: Path) -
         process.stdin.flush()
 
 
-def _shut_down(processes: Sequence[subprocess.Popen[str]]) -> None:
+def _shut_down(processes: Sequence[subprocess.Popen[str]], grace_seconds: float) -> None:
     for process in processes:
         assert process.stdin is not None
         with suppress(BrokenPipeError):
             process.stdin.close()
     for process in processes:
         try:
-            process.wait(GRACE_SECONDS)
+            process.wait(grace_seconds)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -100,16 +109,3 @@ def _exit_with_rank_zero() -> None:
     sys.stdin.read()
     time.sleep(GRACE_SECONDS / 2)
     os._exit(1)
-
-
-def _exit_if_rank_fails(processes: Sequence[subprocess.Popen[str]], done: threading.Event) -> None:
-    """Force this process to exit if another rank fails and the run does not end within the grace period.
-
-    A rank that is blocked in the rendezvous or in a GPU kernel never notices a dead peer.
-    """
-    while not done.wait(1.0):
-        if any(process.poll() for process in processes):
-            if not done.wait(GRACE_SECONDS):
-                logger.error(_HANG_MESSAGE)
-                os._exit(1)
-            return

@@ -92,7 +92,7 @@ VIOLATIONS: list[tuple[list[str], str]] = [
         "data.fixed_tokens=NUMBER",
     ),
     (["trainer=full_batch", "topology=identity"], "topology=sync or trainer=stochastic"),
-    ([*PACKED, "runtime.processes=2"], "runtime.processes=1"),
+    ([*PACKED, "runtime.processes=3"], "1, 2, 4"),
     (["trainer=full_batch", "dynamics.noise=1", "runtime.processes=2"], "dynamics.noise=null"),
     (SEPARATE, "runtime.seed=[42,43,44,45] or topology.streams=shared"),
     (["topology=identity", "runtime.seed=[1,2,3,4]"], "runtime.seed=1, or"),
@@ -186,7 +186,7 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     (["optim=muon", "runtime.optimizer_kernel=fused"], "auto, foreach or plain"),
     ([*PACKED, "optim=muon"], "topology=sync"),
     (["topology=identity", "optim=anvil"], "topology=sync"),
-    ([*PACKED, "runtime.processes=2"], "runtime.processes=1"),
+    ([*PACKED, "runtime.processes=3"], "1, 2, 4"),
     (["optim=anvil", "optim.momentum_cooldown_start=900"], "both to null"),
     (["optim=normuon", "optim.momentum_cooldown_steps=9"], "both to null"),
     (

@@ -1,0 +1,255 @@
+"""Detect failed, killed and frozen ranks, and tell all ranks why the run ends. Does not import torch.
+
+A thread on each rank exchanges heartbeats (JSON lines) with rank 0, over a connection of its own. The backends' timeouts
+cannot do this: they name no rank, and cannot distinguish a frozen rank from one that compiles or writes a checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import signal
+import socket
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from llama_c4.config import errors
+from llama_c4.config.formatting import format_count
+from llama_c4.log import get_logger
+from llama_c4.runtime.stop_signals import EXIT_STOPPED, STOP_SIGNALS, Stopped
+
+logger = get_logger(__name__)
+
+LONG_TIMEOUT_SECONDS = 24 * 3600.0
+"""The limit for announced work, such as compilation or a measurement on rank 0."""
+MIN_STALL_SECONDS = 60.0
+"""Ranks that respond get at least this long to make progress, because the first update loads libraries."""
+STOP_SILENCE_SECONDS, STOP_STALL_SECONDS = 10.0, 120.0
+"""After a stop signal, the longest waits for a rank that does not respond, and for progress."""
+GRACE_SECONDS = 20.0
+"""The time that a rank gets to leave a failed run, before its process is ended."""
+RESUME_HINT = "Run the same command to resume from the latest checkpoint, with any number of processes."
+_MAX_MESSAGE_LENGTH = 10_000
+_KINDS = (errors.DivergedError, errors.ConfigError, errors.DataError, errors.CheckpointError, Stopped)
+"""The errors that other ranks raise with the same type, because it decides the run's state and the exit code."""
+
+
+class Failure(NamedTuple):
+    """The reason why a run ends on all ranks: the name of an exception class, and its message."""
+
+    kind: str
+    message: str
+
+    @classmethod
+    def from_error(cls, error: BaseException, rank: int) -> Failure:
+        """Describe an error of this process."""
+        is_expected = isinstance(error, errors.UserError | errors.TrainingError | Stopped)
+        text = str(error) if is_expected else f"{type(error).__name__}: {error}"
+        kind = next((kind for kind in _KINDS if isinstance(error, kind)), errors.RankError)
+        origin = "" if kind is errors.DivergedError else f" [rank {rank} on {socket.gethostname()}]"
+        return cls(kind.__name__, text[:_MAX_MESSAGE_LENGTH] + origin)
+
+    def to_error(self) -> Exception:
+        """Build the exception to raise."""
+        return next((kind for kind in _KINDS if kind.__name__ == self.kind), errors.RankError)(self.message)
+
+
+def send_message(connection: socket.socket, **message: Any) -> None:
+    """Send a JSON line. A broken connection is detected when reading."""
+    with suppress(OSError):
+        connection.sendall(json.dumps(message).encode() + b"\n")
+
+
+@dataclass
+class _Peer:
+    rank: int
+    connection: socket.socket
+    unread: bytes = b""
+    silent_seconds: float = 0.0
+    heartbeat: dict[str, Any] = field(default_factory=dict)
+    has_left: threading.Event = field(default_factory=threading.Event)
+
+
+class Watchdog:
+    """The heartbeat thread of one rank.
+
+    Attributes:
+        progress: A counter that the rank increments whenever it advances.
+        long_work: The number of announced tasks that the rank is in. Any rank's task suspends the progress check.
+        failure: The first failure that this rank has learned of.
+        has_lost_rank_zero: True if rank 0 has exited or is frozen, and so cannot report the failure.
+        interrupt: Makes blocked collectives raise. Called after a failure, repeatedly, with the seconds since then.
+        before_exit: Records the error if the process has to be ended, because its main thread remains blocked.
+    """
+
+    def __init__(
+        self, rank: int, connections: Mapping[int, socket.socket], hosts: Sequence[str], timeout_seconds: float
+    ) -> None:
+        """Start the thread.
+
+        Args:
+            connections: Rank → connection: to all other ranks on rank 0, and to rank 0 elsewhere.
+            hosts: Each rank's host name.
+        """
+        self.progress, self.long_work, self.has_lost_rank_zero = 0, 0, False
+        self.failure: Failure | None = None
+        self.interrupt: Callable[[float], None] = lambda seconds: None
+        self.before_exit: Callable[[Exception], None] = lambda error: None
+        self._rank, self._hosts, self._timeout_seconds = rank, hosts, timeout_seconds
+        self._peers = [_Peer(peer, connection) for peer, connection in connections.items()]
+        self._lock, self._has_failed, self._is_closed = threading.RLock(), threading.Event(), False
+        self._watched_thread, self._is_signalled = threading.get_ident(), False
+        self._stalled_seconds, self._last_progress = 0.0, 0
+        self._wakeup, self._waker = socket.socketpair()
+        for connection in (self._wakeup, self._waker, *connections.values()):
+            connection.setblocking(False)
+        # Python's signal handlers wait for the main thread, which may be blocked. This descriptor is written at once.
+        self._previous_wakeup_fd: int | None = None
+        if threading.current_thread() is threading.main_thread():
+            self._previous_wakeup_fd = signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
+        self._thread.start()
+
+    def fail(self, failure: Failure) -> None:
+        """End the run on all ranks, unless it has already failed."""
+        with self._lock:
+            if self.failure is None:
+                self.failure = failure
+                self._send(failure=failure)
+                self._has_failed.set()
+                self._wake()
+
+    def wait_for_failure(self, seconds: float) -> Failure | None:
+        """Return the failure, waiting for one if necessary."""
+        self._has_failed.wait(seconds)
+        return self.failure
+
+    def close(self) -> None:
+        """Stop the thread, but keep the connections open. After a failure, first let rank 0 record it."""
+        if self.failure is not None and self._rank > 0 and not self.has_lost_rank_zero:
+            self._peers[0].has_left.wait(GRACE_SECONDS / 2)
+        self._is_closed = True
+        self._wake()
+        self._thread.join()
+        self._send(leaves=True)
+        if self._previous_wakeup_fd is not None:
+            signal.set_wakeup_fd(self._previous_wakeup_fd)
+        self._wakeup.close()
+        self._waker.close()
+
+    def _wake(self) -> None:
+        with suppress(OSError):
+            self._waker.send(b"\0")
+
+    def _send(self, **message: Any) -> None:
+        with self._lock:
+            for peer in self._peers:
+                send_message(peer.connection, **message)
+
+    def _watch(self) -> None:
+        interval, last_beat, failed_seconds = min(1.0, self._timeout_seconds / 8), time.monotonic(), 0.0
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._wakeup, selectors.EVENT_READ)
+            for peer in self._peers:
+                selector.register(peer.connection, selectors.EVENT_READ, peer)
+            while not self._is_closed:
+                for key, _ in selector.select(max(0.0, last_beat + interval - time.monotonic())):
+                    if key.data is None:
+                        self._is_signalled |= any(number in STOP_SIGNALS for number in self._wakeup.recv(256))
+                    elif not self._read(key.data):
+                        selector.unregister(key.fileobj)
+                # Count beats instead of reading the clock, so that a job survives being suspended as a whole.
+                if time.monotonic() >= last_beat + interval:
+                    last_beat = time.monotonic()
+                    self._beat(interval)
+                    failed_seconds += interval if self.failure else 0.0
+                if self.failure is not None:
+                    self.interrupt(failed_seconds)
+                    # Announced work may be a checkpoint, which is worth finishing.
+                    if failed_seconds > max(GRACE_SECONDS, self._timeout_seconds if self.long_work else 0.0):
+                        self._exit(self.failure.to_error())
+
+    def _read(self, peer: _Peer) -> bool:
+        """Handle a peer's messages, and return whether its connection is still open."""
+        try:
+            data = peer.connection.recv(1 << 16)
+        except OSError:
+            data = b""
+        *lines, peer.unread = (peer.unread + data).split(b"\n")
+        peer.silent_seconds = 0.0
+        for message in map(json.loads, lines):
+            if "failure" in message:
+                self.fail(Failure(*message["failure"]))
+            elif "leaves" in message:
+                peer.has_left.set()
+            else:
+                peer.heartbeat = message
+                self._is_signalled |= message["is_signalled"]
+        if not data and not peer.has_left.is_set():
+            self._lose(peer, errors.RankError, "has exited or is unreachable")
+        return bool(data)
+
+    def _lose(self, peer: _Peer, kind: type[Exception], reason: str) -> None:
+        self.has_lost_rank_zero |= peer.rank == 0
+        name = f"rank {peer.rank} on {self._hosts[peer.rank]}"
+        self.fail(Failure(kind.__name__, f"another process of this run ({name}) {reason}. {RESUME_HINT}"))
+        peer.has_left.set()
+
+    def _beat(self, interval: float) -> None:
+        heartbeat = {"progress": self.progress, "is_busy": self.long_work > 0, "location": self._locate()}
+        self._send(**heartbeat, is_signalled=self._is_signalled)
+        timeout, setting = self._timeout_seconds, f"runtime.timeout_minutes={self._timeout_seconds / 60:g}"
+        kind = Stopped if self._is_signalled else errors.RankError
+        limit = min(timeout, STOP_SILENCE_SECONDS) if self._is_signalled else timeout
+        for peer in self._peers:
+            peer.silent_seconds += interval
+            if peer.silent_seconds >= limit and not peer.has_left.is_set():
+                cause = "stopping without a checkpoint" if self._is_signalled else setting
+                self._lose(peer, kind, f"has not responded for {limit:g} seconds ({cause})")
+        if self._rank > 0:
+            return
+        heartbeats = {0: heartbeat} | {peer.rank: peer.heartbeat for peer in self._peers if peer.heartbeat}
+        progress = sum(beat["progress"] for beat in heartbeats.values())
+        self._stalled_seconds = self._stalled_seconds + interval if progress == self._last_progress else 0.0
+        self._last_progress, limit = progress, max(timeout, MIN_STALL_SECONDS)
+        if any(beat["is_busy"] for beat in heartbeats.values()):
+            limit = LONG_TIMEOUT_SECONDS
+        elif self._is_signalled:
+            limit = min(limit, STOP_STALL_SECONDS)
+        if self._stalled_seconds >= limit:
+            message = f"no rank has made progress for {limit:g} seconds ({setting}): {self._list_locations(heartbeats)}"
+            self.fail(Failure(kind.__name__, f"{message}. If that work is only slow, raise the timeout. {RESUME_HINT}"))
+
+    def _locate(self) -> str:
+        """Describe the line that the rank is executing."""
+        frame = sys._current_frames().get(self._watched_thread)
+        if frame is None:
+            return "no function"
+        return f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name}:{frame.f_lineno})"
+
+    def _list_locations(self, heartbeats: Mapping[int, Mapping[str, Any]]) -> str:
+        ranks_at = defaultdict(list)
+        for rank, beat in sorted(heartbeats.items()):
+            ranks_at[beat["location"]].append(rank)
+        return "; ".join(
+            f"rank {first} on {self._hosts[first]}"
+            + (f" and {format_count(len(others), 'other rank')} are" if others else " is")
+            + f" in {location}"
+            for location, (first, *others) in ranks_at.items()
+        )
+
+    def _exit(self, error: Exception) -> None:
+        """End a process that is blocked where nothing can interrupt it, such as in a GPU kernel."""
+        logger.error(str(error))
+        recording = threading.Thread(target=self.before_exit, args=(error,), daemon=True)  # the disk may hang too
+        recording.start()
+        recording.join(GRACE_SECONDS)
+        os._exit(EXIT_STOPPED if isinstance(error, Stopped) else 1)
