@@ -62,6 +62,7 @@ from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.trainer.cuda_graphs import GraphedEngine, GraphedFullBatchEngine
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.gathering_logger import gather_if_distributed
 from llama_c4.trainer.loop import train
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.reproducibility import check_reproducibility
@@ -196,6 +197,7 @@ class Run:
                             self.callbacks.start_training()
                         if isinstance(self.engine, FullBatchEngine):
                             self._verify_reproducibility(self.engine)
+                    agrees_after = build_agreement_rule(self.config, self.ranks)
                     is_done = train(
                         cast("Engine", self.engine),
                         self.stream,
@@ -204,12 +206,12 @@ class Run:
                         micro_batch_size=count_micro_step_blocks(self.config, self.runtime.ranks),
                         get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan),
                         checkpoints=self.store,
-                        logger=self.logger,
+                        logger=gather_if_distributed(self.logger, self.engine, agrees_after, self.logger.read_clock),
                         probes=self.probes,
                         stop=self.stop,
                         hooks=self.callbacks,
                         ranks=self.ranks,
-                        agrees_after=build_agreement_rule(self.config, self.ranks),
+                        agrees_after=agrees_after,
                     )
                 except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
                     is_done = False

@@ -43,7 +43,7 @@ class GatheringLogger:
         logger: Logger,
         engine: DistributedPackedEngine,
         is_agreement_point: Callable[[Update], bool],
-        read_clock: ReadClock = lambda progress: None,
+        read_clock: ReadClock,
     ) -> None:
         self._logger, self._engine, self._is_agreement_point = logger, engine, is_agreement_point
         self._read_clock = read_clock
@@ -79,3 +79,16 @@ class GatheringLogger:
 
     def phase(self, name: str) -> AbstractContextManager[object]:
         return self._logger.phase(name)
+
+
+def gather_if_distributed(
+    logger: Logger,
+    engine: object,
+    is_agreement_point: Callable[[Update], bool] | None,
+    read_clock: ReadClock = lambda progress: None,
+) -> Logger:
+    """Wrap the logger of packed workers on several ranks, and return any other run's logger unchanged."""
+    if not isinstance(engine, DistributedPackedEngine):
+        return logger
+    assert is_agreement_point is not None
+    return GatheringLogger(logger, engine, is_agreement_point, read_clock)

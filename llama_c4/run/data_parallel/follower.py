@@ -27,6 +27,7 @@ from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
 from llama_c4.trainer.callback_runner import CallbackRunner
 from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.gathering_logger import gather_if_distributed
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, Update
 
@@ -51,6 +52,7 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
         if isinstance(engine, FullBatchEngine):
             ranks.agree()
             engine.calibration = ranks.broadcast(None)  # the scales of the fixed-point gradient accumulator
+        agrees_after = build_agreement_rule(config, ranks)
         is_done = train(
             engine,
             stream,
@@ -59,12 +61,12 @@ def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, 
             micro_batch_size=count_micro_step_blocks(config, ranks),
             get_lr=build_lr_function(config.optim, config.lr_schedule, shared.plan),
             checkpoints=_NullCheckpoints(),
-            logger=_NullLogger(),
+            logger=gather_if_distributed(_NullLogger(), engine, agrees_after),
             probes=build_evaluation_probes(config.topology, config.evaluation, shared),
             stop=shared.stop,
             hooks=callbacks,
             ranks=ranks,
-            agrees_after=build_agreement_rule(config, ranks),
+            agrees_after=agrees_after,
         )
         record: Record = {}
         if is_done and config.evaluation.full_at_end:
