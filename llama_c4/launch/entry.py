@@ -26,7 +26,7 @@ from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, read_sub
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import SlotPaths, read_record
 from llama_c4.launch.slurm.requeue import read_restart_count, record_timeout_and_check_limit, requeue
-from llama_c4.launch.stages import SUCCESSFUL_STATES
+from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
@@ -96,7 +96,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
         _run_follower(paths, submission, task_id, stop)
         return
     _redirect_output(paths.log)
-    if _has_succeeded(paths, task_id):
+    if _has_state(paths, task_id, SUCCESSFUL_STATES):
         # SLURM 24 restarts a job that was preempted with a grace period, even if the job then ran to completion.
         logger.info("SLURM restarted this job, but it is already finished")
         return
@@ -117,19 +117,19 @@ def _run_follower(paths: SlotPaths, submission: Submission, job_id: str, stop: S
     srun ends all ranks once any exits with an error. This rank therefore exits with 0 after a stop, and after a failure
     gives rank 0 time to record the outcome.
     """
-    if _has_succeeded(paths, job_id) or read_restart_count(os.environ) > (submission.resources.restarts or 0):
+    is_over_limit = read_restart_count(os.environ) > (submission.resources.restarts or 0)
+    if is_over_limit or _has_state(paths, job_id, SUCCESSFUL_STATES):
         return
     result = run_job_function(paths, submission)
     if result.state != "failed":
         return
     deadline = time.monotonic() + ERROR_DELAY_SECONDS
-    while not stop.requested and time.monotonic() < deadline:  # srun sends SIGTERM once rank 0 has failed
-        time.sleep(0.1)
-    if stop.requested or _has_succeeded(paths, job_id):
-        return
-    _redirect_output(paths.log)
-    logger.error(f"rank {os.environ['SLURM_PROCID']} on {socket.gethostname()} failed: {result.reason}")
-    _exit_with(result)
+    while not (stop.requested or _has_state(paths, job_id, TERMINAL_STATES)):
+        if time.monotonic() >= deadline:
+            _redirect_output(paths.log)
+            logger.error(f"rank {os.environ['SLURM_PROCID']} on {socket.gethostname()} failed: {result.reason}")
+            _exit_with(result)
+        time.sleep(0.2)
 
 
 def _read_job_id() -> str:
@@ -138,9 +138,9 @@ def _read_job_id() -> str:
     return os.environ["SLURM_JOB_ID"] if array_id is None else f"{array_id}_{os.environ['SLURM_ARRAY_TASK_ID']}"
 
 
-def _has_succeeded(paths: SlotPaths, job_id: str) -> bool:
+def _has_state(paths: SlotPaths, job_id: str, states: Sequence[str]) -> bool:
     record = read_record(paths)
-    return record is not None and record.job == job_id and record.state in SUCCESSFUL_STATES
+    return record is not None and record.job == job_id and record.state in states
 
 
 def _requeue_or_fail(

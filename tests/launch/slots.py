@@ -164,6 +164,8 @@ def rank_zero_saves_last(folder: Path, stage: str, slot: int) -> None:
     with StopRequest() as stop:
         _write(folder, f"{stage}-rank{rank}", slot, os.getpid())
         if restarts:
+            while len(rows(folder, f"{stage}-rank1", slot)) < 2:  # stands in for the rendezvous
+                time.sleep(0.02)
             return
         while not stop.requested:
             time.sleep(0.02)
