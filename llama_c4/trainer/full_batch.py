@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from llama_c4.checkpoint.format import CorruptCheckpointError
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
+from llama_c4.runtime.communication import count_all_reduce_bytes
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed import SINGLE_PROCESS
 from llama_c4.runtime.torch_modes import preserve_buffers
@@ -149,7 +150,11 @@ class FullBatchEngine(SingleModelEngine):
 
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
         """All-reduce the gradient and loss sums, then take one optimizer step."""
-        self._all_reduce()
+        if self.communication is not None:
+            with self.communication.waiting():
+                self._all_reduce()
+            num_ranks = self._runtime.ranks.size
+            self.communication.bytes_sent += count_all_reduce_bytes(self._accumulator.payload_bytes, num_ranks)
         self._buffer_broadcast.synchronize()
         num_missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
         if num_missing:

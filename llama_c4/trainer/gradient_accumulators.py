@@ -31,9 +31,11 @@ class Accumulator(Protocol):
     Attributes:
         calibration: The per-tensor exponents of `FixedPointSum`, or None for the other accumulators. They must be known
             before an update's first gradient, so every checkpoint stores them.
+        payload_bytes: Size of the sums that `all_reduce` exchanges.
     """
 
     calibration: list[int] | None
+    payload_bytes: int
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
         """Estimate the gradient scale from a sample. Called once per run, before the first `add`."""
@@ -70,6 +72,7 @@ class PlainSum:
         """Allocate the sums in `dtype`, or in the parameters' dtype if it is None."""
         self._dtypes = [p.dtype for p in parameters]
         self._sums = [torch.zeros_like(p, dtype=dtype, requires_grad=False) for p in parameters]
+        self.payload_bytes = sum(s.nbytes for s in self._sums)
         self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
@@ -104,6 +107,7 @@ class CompensatedSum:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._sums = [torch.zeros_like(p, requires_grad=False) for p in parameters]
         self._compensations = [torch.zeros_like(s) for s in self._sums]
+        self.payload_bytes = 2 * sum(s.nbytes for s in self._sums)
         self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
@@ -151,6 +155,7 @@ class FixedPointSum:
     def __init__(self, parameters: Sequence[Tensor], *, max_terms: int) -> None:
         self._dtypes = [p.dtype for p in parameters]
         self._sums = [torch.zeros_like(p, dtype=torch.int64, requires_grad=False) for p in parameters]
+        self.payload_bytes = sum(s.nbytes for s in self._sums)
         self._peaks = torch.zeros(len(parameters), dtype=torch.float64, device=parameters[0].device)
         self._limit = 2.0 ** (62 - max_terms.bit_length())
         self.calibration: list[int] | None = None
