@@ -34,7 +34,7 @@ class GradientReducer:
         self._bucketed = [p for p in model.parameters() if p.requires_grad]
         self._anchor = nn.Parameter(self._bucketed[0].new_zeros(()))  # lets a backward pass start without the model
         self._state = _HookState(counter)
-        self._is_reentrant = False
+        self._is_reentrant: bool | None = None  # unknown until the first backward pass
         self._held: set[int] = set()  # ids of the parameters that had a gradient when the reduction began
         # All ranks start from the same seed or checkpoint, so the initial broadcast is unnecessary. Searching for
         # unused parameters also keeps DDP from rebuilding its buckets after the first update.
@@ -58,26 +58,27 @@ class GradientReducer:
         """Accumulate the gradient of a scalar loss.
 
         Args:
-            overlap: Start the reduction during this pass. Ignored once a pass has run a nested backward pass, as
-                reentrant activation checkpointing does, because DDP cannot know when such gradients are complete.
+            overlap: Start the reduction during this pass. Ignored in the first pass, which checks for nested backward
+                passes (reentrant activation checkpointing), and after finding one: DDP cannot know when such
+                gradients are complete.
         """
-        if overlap and not self._is_reentrant:
+        if overlap and self._is_reentrant is False:
             self._run_reducing_backward(loss)
             return
         graph_tasks = self._state.graph_tasks
         graph_tasks.clear()
         loss.register_hook(lambda _: graph_tasks.add(torch._C._current_graph_task_id()))
         loss.backward()
-        self._is_reentrant |= len(graph_tasks) > 1
+        self._is_reentrant = self._is_reentrant or len(graph_tasks) > 1
 
-    def finish(self, loss_sum: Tensor, counts: Sequence[int]) -> list[int]:
+    def finish(self, loss_sum: Tensor, num_targets: int) -> int:
         """Complete the reduction, and sum `loss_sum` across ranks in place. Does not synchronize with the device.
 
         Every `p.grad` is then the sum over all ranks, or None if no rank had a gradient, so that the optimizer skips
         the same parameters as in a single process.
 
         Returns:
-            The sum of each of `counts` over all ranks.
+            The sum of `num_targets` over all ranks.
         """
         state, parameters = self._state, list(self._model.parameters())
         if state.stop_waiting is None:
@@ -86,13 +87,14 @@ class GradientReducer:
         works, stop_waiting, used = state.works, state.stop_waiting, self._held | state.accumulated
         state.works, state.stop_waiting, state.accumulated = [], None, set()
         assert stop_waiting is not None
-        for work in works:
-            work.wait()
+        with self._ranks.translate_errors():
+            for work in works:
+                work.wait()
         stop_waiting()
         has_gradient = (id(p) in used if id(p) in state.views else p.grad is not None for p in parameters)
-        totals = torch.tensor([*counts, *has_gradient], device="cpu")
+        totals = torch.tensor([num_targets, *has_gradient], device="cpu")
         self._ranks.all_reduce([totals, loss_sum])
-        for p, is_used in zip(parameters, totals[len(counts) :].tolist(), strict=True):
+        for p, is_used in zip(parameters, totals[1:].tolist(), strict=True):
             if not is_used:
                 p.grad = None
             elif id(p) in state.views:
@@ -100,7 +102,7 @@ class GradientReducer:
             else:  # a callback has unfrozen this parameter, so it is in no bucket
                 p.grad = torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
                 self._ranks.all_reduce([p.grad])
-        return totals[: len(counts)].tolist()
+        return int(totals[0])
 
     def _run_reducing_backward(self, loss: Tensor) -> None:
         """Run a backward pass that starts the all-reduce of every bucket."""
@@ -113,7 +115,8 @@ class GradientReducer:
         # DDP synchronizes with the device if a parameter has had no gradient since the last reduction, and prints a
         # warning if the graph contains every parameter. A separate pass over the anchor avoids both.
         self._anchor.backward(torch.zeros_like(self._anchor))
-        self._ddp(lambda: loss).backward()
+        with self._ranks.translate_errors():
+            self._ddp(lambda: loss).backward()
 
 
 class _LossModule(nn.Module):

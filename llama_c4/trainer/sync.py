@@ -21,9 +21,8 @@ from torch import Tensor, nn
 from llama_c4.data.batch import Batch
 from llama_c4.model.custom import CustomModel
 from llama_c4.runtime.communication import count_all_reduce_bytes
-from llama_c4.runtime.compilation import CompilationError, is_compiler_error
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.trainer.checks import RanksOutOfSync, check_ranks_in_sync, check_tensors
+from llama_c4.trainer.checks import check_tensors
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.gradient_reducer import GradientReducer
 from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
@@ -40,7 +39,6 @@ class SyncEngine(SingleModelEngine):
     _micro_steps: int | None  # micro-steps completed in this update; None between updates
     _num_restored: int  # micro-batches of this update that were completed before the run was resumed
     _is_reduced: bool  # True if every rank holds the sums of all ranks
-    _lacks_micro_batch: bool  # True if those sums are unusable, because a rank failed in the last micro-step
 
     def __init__(
         self,
@@ -54,7 +52,6 @@ class SyncEngine(SingleModelEngine):
         """Set up the engine, without communicating. See `SingleModelEngine` for the arguments."""
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
         self._reducer = self.communication and GradientReducer(model, runtime.ranks, self.communication)
-        self._seen_shapes: set[torch.Size] = set()
 
     @cached_property
     def _buffer_broadcast(self) -> BufferBroadcast:
@@ -73,16 +70,10 @@ class SyncEngine(SingleModelEngine):
         if self._is_reduced:
             self._move_sums_to_rank_zero()
         reduces = batch.ends_update and not self.needs_local_gradients
-        try:
-            if len(batch.tokens):
-                with seed_micro_batch(self._model, update, self._num_dispatched + self._runtime.ranks.rank):
-                    self._loss_sum += self._forward_backward(batch, reduces)
-                self._num_targets += batch.num_targets
-        except Exception as error:
-            # A stop signal may have killed the compiler. The other ranks can stop only once they leave the reduction.
-            if batch.ends_update and is_compiler_error(error):
-                self._reduce(has_failed=True)
-            raise
+        if len(batch.tokens):
+            with seed_micro_batch(self._model, update, self._num_dispatched + self._runtime.ranks.rank):
+                self._loss_sum += self._forward_backward(batch, reduces)
+            self._num_targets += batch.num_targets
         if reduces:
             self._reduce()
         self._micro_steps = completed_micro_steps + 1  # increment last: a stop signal may interrupt compilation above
@@ -94,9 +85,7 @@ class SyncEngine(SingleModelEngine):
             loss_sum.backward()
         else:
             loss_sum = self._reducer.forward(partial(self.compute_loss, batch))
-            # The first pass of a shape may compile its backward or prove reentrant. An overlapped pass must not fail.
-            self._reducer.backward(loss_sum, overlap=reduces and batch.tokens.shape in self._seen_shapes)
-            self._seen_shapes.add(batch.tokens.shape)
+            self._reducer.backward(loss_sum, overlap=reduces)
         for p in self._model.parameters():
             if p.grad is not None and p.grad.is_sparse:
                 p.grad = p.grad.to_dense()
@@ -135,13 +124,9 @@ class SyncEngine(SingleModelEngine):
         """
         self.divergence_check.raise_if_diverged()
         accumulated = None
-        if self._lacks_micro_batch:
-            raise RanksOutOfSync("cannot save a checkpoint: a rank did not complete the last micro-step")
-        if self._micro_steps is not None:
-            check_ranks_in_sync(self._runtime.ranks, self._micro_steps)
-            if not self._is_reduced:
-                self._reduce()
-                self._move_sums_to_rank_zero()
+        if self._micro_steps is not None and not self._is_reduced:
+            self._reduce()
+            self._move_sums_to_rank_zero()
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
             accumulated = {"gradients": gradients, "loss_sum": self._loss_sum, "num_targets": self._num_targets}
@@ -168,20 +153,11 @@ class SyncEngine(SingleModelEngine):
             self._loss_sum.copy_(accumulated["loss_sum"])
             self._num_targets = accumulated["num_targets"]
 
-    def _reduce(self, *, has_failed: bool = False) -> None:
-        """Sum gradients, loss sums and token counts across ranks, unless they already are such sums.
-
-        Args:
-            has_failed: True if this rank could not compile its micro-batch. The other ranks then raise as well.
-        """
-        if self._reducer is None or self._is_reduced:
-            return
-        self._num_targets, num_failed = self._reducer.finish(self._loss_sum, (self._num_targets, has_failed))
-        self._is_reduced, self._lacks_micro_batch = True, num_failed > 0
-        if num_failed and not has_failed:
-            raise CompilationError(
-                "runtime.compile: torch.compile failed on another rank. To use eager mode, set runtime.compile=false."
-            )
+    def _reduce(self) -> None:
+        """Sum gradients, loss sums and token counts across ranks, unless they already are such sums."""
+        if self._reducer is not None and not self._is_reduced:
+            self._num_targets = self._reducer.finish(self._loss_sum, self._num_targets)
+            self._is_reduced = True
 
     def _move_sums_to_rank_zero(self) -> None:
         """Let the other ranks continue from zero, so that the next reduction counts the reduced sums only once."""
@@ -192,8 +168,7 @@ class SyncEngine(SingleModelEngine):
 
     def clear(self) -> None:
         """Reset the accumulation state for the next update."""
-        self._micro_steps, self._num_restored = None, 0
-        self._is_reduced = self._lacks_micro_batch = False
+        self._micro_steps, self._num_restored, self._is_reduced = None, 0, False
         self._reset_sums()
 
     def _reset_sums(self) -> None:

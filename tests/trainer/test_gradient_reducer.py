@@ -29,12 +29,10 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.loading.rank_stream import RankStream
 from llama_c4.run.build import build_engine
 from llama_c4.run.extensions import build_callback_runner
-from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import StopRequest
 from llama_c4.trainer import gradient_reducer
 from llama_c4.trainer.callback import TrainingContext
-from llama_c4.trainer.checks import RanksOutOfSync
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, TrainingPlan, Update, build_plan
 from tests.end_to_end.runs import assert_same
@@ -223,6 +221,7 @@ def run(
         logger=Mock(log_update=log_update, phase=nullcontext),
         probes=[],
         stop=StopRequest(),
+        ranks=ranks,
         hooks=Mock(micro_batch=save_after) if saves else hooks,
     )
     outcome.state = engine.state_dict()
@@ -267,20 +266,6 @@ def find_consumer(loss: Tensor, parameter: Tensor) -> Any:
     raise AssertionError("the parameter is not in the graph")
 
 
-def interrupt_compiler(ranks: Ranks, config: Any, *, ends_update: bool) -> list[str]:
-    """Fail the compilation of rank 1 in the first micro-step, then try to save. Return the errors."""
-    engine: Any = build_engine(config, tiny_runtime(ranks=ranks), SHORT_PLAN)
-    if ranks.rank == 1:
-        engine.loss_function = Mock(side_effect=CompilationError("the compiler was killed"))
-    batch, errors = replace(RandomStream().batch(0, 3), ends_update=ends_update), []
-    for call in (partial(engine.accumulate, batch, SHORT_PLAN.update(0)), engine.state_dict):
-        try:
-            call()
-        except (CompilationError, RanksOutOfSync) as error:
-            errors.append(type(error).__name__)
-    return errors
-
-
 def is_discarded_engine_freed(ranks: Ranks, config: Any) -> bool:
     """Build an engine on rank 0 only, which would block if the constructor communicated, and discard it."""
     if not ranks.is_rank_zero:
@@ -305,7 +290,6 @@ def run_cases(ranks: Ranks, configs: dict[str, Any], checkpoints: list[Checkpoin
         wq = "layers.0.attention.wq.weight"
         results["events"] = {case: list_events(ranks, configs[case], wq) for case in ("adamw", "hooks")}
         results["events"]["tied"] = list_events(ranks, configs["tied"], "transformer.wpe.weight")
-        results["errors"] = [interrupt_compiler(ranks, irregular, ends_update=ends) for ends in (False, True)]
         results["is freed"] = is_discarded_engine_freed(ranks, configs["adamw"])
     if ranks.size == 4:
         two_updates = run(ranks, configs["adamw"], build_test_plan(26, 26))
@@ -392,11 +376,6 @@ def run_compiled(ranks: Ranks, config: Any) -> str:
 def test_compiled_backward_overlaps_too(warm: WarmStart) -> None:
     for events in warm.call_on_ranks(2, run_compiled, compose("adamw")):
         assert_overlaps(events)
-
-
-def test_interrupted_compiler_blocks_no_rank_and_saves_nothing(worlds: Worlds) -> None:
-    both = ["CompilationError", "RanksOutOfSync"]
-    assert [results["errors"] for results in worlds[2]] == [[["RanksOutOfSync"], both], [both, both]]
 
 
 def test_engine_is_built_without_communication_and_can_be_freed(worlds: Worlds) -> None:
