@@ -1,9 +1,10 @@
-"""Run all single-GPU checks in under ten minutes: numerical parity, throughput and autotuning.
+"""Run all GPU checks in under ten minutes: numerical parity, throughput and autotuning.
 
     python -m llama_c4.benchmark.gpu_suite
 
-The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. It
-spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
+The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. If
+it finds two GPUs, it also checks that two ranks train like one process (`benchmark.two_ranks`).
+It spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
 random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
 Results are saved after every step: training runs in the --records file, and other commands' output in text files. A
 Markdown summary for the docs is updated at the same time.
@@ -59,6 +60,7 @@ RUN_OVERRIDES: Mapping[str, Mapping[str, str | int]] = {
 """Overrides of each run, on top of the defaults in `build_run_overrides`. The most important runs come first."""
 COMMANDS = {
     "parity": "llama_c4 parity --skip transformers",
+    "two-ranks": "llama_c4.benchmark.two_ranks",
     "output-head": "llama_c4.benchmark.output_head",
     "tuner": "llama_c4 benchmark model=20m runtime=gpu training.micro_batch_size=128 runtime.compile=true --tune "
     "--warmup 10 --updates 20 --budget-minutes {minutes:.1f}",
@@ -66,9 +68,10 @@ COMMANDS = {
 """Module and arguments of each step that is a separate command."""
 TRIAL_ARGS = {
     "parity": "--skip compiled runtime.device=cpu runtime.threads=1",
+    "two-ranks": "--device cpu --cases sync-adamw sync-muon packed-awc",
     "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
-SUITE_STEPS = ("parity", *RUN_OVERRIDES, "output-head", "tuner")
+SUITE_STEPS = ("parity", *RUN_OVERRIDES, "two-ranks", "output-head", "tuner")
 Results = Mapping[str, Result]
 
 
@@ -212,7 +215,9 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
         remaining_seconds = deadline - time.monotonic()
         if name != "tuner":  # the tuner uses all remaining time
             remaining_seconds = min(protocol.limit_seconds, remaining_seconds)
-        if remaining_seconds <= 0:
+        if name == "two-ranks" and not is_trial and (num_gpus := torch.cuda.device_count()) < 2:
+            results[name] = {"status": "skipped", "reason": f"needs two GPUs, but found {num_gpus}"}
+        elif remaining_seconds <= 0:
             results[name] = {"status": "time_out", "reason": f"the budget of {budget_minutes:g} minutes is used up"}
         elif name in COMMANDS:
             results[name] = _run_command(
@@ -231,7 +236,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
         logger.info(f"{name}: {result['status']}, {outcome}")
         write_text(output_dir / "page.md", format_page(results, is_trial=is_trial))
     print(f"\n{format_page(results, is_trial=is_trial)}")
-    return int(any(result["status"] != "measured" for result in results.values()))
+    return int(any(result["status"] not in ("measured", "skipped") for result in results.values()))
 
 
 def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds: float) -> Result:
@@ -250,17 +255,22 @@ def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds:
 
 
 def format_page(results: Results, *, is_trial: bool) -> str:
-    """Format a Markdown section with the command, the machine, the parity result and one row per goal."""
+    """Format a Markdown section with the command, the machine, the results of the checks and one row per goal."""
     measured = {name: result for name, result in results.items() if result["status"] == "measured"}
     machine = next(
         (_format_machine(result["environment"]) for result in measured.values() if "environment" in result), ""
     )
     agreement = {"measured": "agree", "error": "do not all agree"}
     parity = agreement.get(results.get("parity", {}).get("status", ""), "were not all compared")
+    two_ranks = results.get("two-ranks", {"status": "skipped", "reason": "the step has not run"})
+    ranks_verdict = {"measured": "agree with one process", "error": "failed or differ from one process"}.get(
+        two_ranks["status"], f"were not checked: {two_ranks['reason']}"
+    )
     lines = [
         f"`python -m llama_c4.benchmark.gpu_suite{' --trial' * is_trial}` on {machine}, {date.today()}."
         + " This is a smoke test; the numbers are meaningless." * is_trial,
         f"The implementations {parity} (`llama-c4 parity`).",
+        f"Two ranks {ranks_verdict} (`python -m llama_c4.benchmark.two_ranks`).",
         "",
         "| | llama_c4 | goal on an H200 | verdict | tiny-llm, GH200 |",
         "|---|---:|---:|---|---:|",

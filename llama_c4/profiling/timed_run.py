@@ -72,7 +72,7 @@ def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
 
 
 @final
-class _NoCheckpoints:
+class NoCheckpoints:
     """No-op implementation of the loop's `Checkpoints` protocol."""
 
     def save_if_due(self, progress: Progress, update: Update) -> None: ...
@@ -82,7 +82,7 @@ class _NoCheckpoints:
 
 
 @final
-class _CallbackLogger:
+class CallbackLogger:
     """Implementation of the loop's `Logger` protocol that calls a function after each update."""
 
     def __init__(self, on_update: Callable[[Update], None]) -> None:
@@ -142,7 +142,7 @@ def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: 
     config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
     plan = build_plan_without_schedule_checks(config)
     stream = build_synthetic_stream(config, runtime.device)
-    _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, _CallbackLogger(on_update))
+    _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, CallbackLogger(on_update))
 
 
 def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
@@ -166,7 +166,7 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
         Progress(),
         micro_batch_size=count_micro_step_blocks(config),
         get_lr=build_lr_function(config.optim, config.lr_schedule, plan),
-        checkpoints=_NoCheckpoints(),
+        checkpoints=NoCheckpoints(),
         logger=logger,
         probes=[],  # callbacks
         stop=StopRequest(),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
-from llama_c4.benchmark import gpu_suite
+from llama_c4.benchmark import gpu_suite, two_ranks
 from llama_c4.benchmark.gpu_suite import RUN_OVERRIDES, build_run_overrides, format_page, run_suite
 from llama_c4.config.compose import compose_config
 from llama_c4.profiling.interleave import Result
@@ -85,6 +86,37 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(gpu_suite, "_run_command", command)
     run_suite(["parity", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=False)
     assert limits["parity"] <= 180 < 1800 < limits["tuner"]
+
+
+@pytest.mark.parametrize(
+    ("num_gpus", "status", "exit_code", "verdict"),
+    [
+        (1, None, 0, "were not checked: needs two GPUs, but found 1"),
+        (2, "measured", 0, "agree with one process"),
+        (2, "error", 1, "failed or differ"),
+    ],
+)
+def test_two_ranks_are_checked_only_with_two_gpus(
+    num_gpus: int, status: str | None, exit_code: int, verdict: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    monkeypatch.setattr(gpu_suite, "_run_command", lambda *_, **__: {"status": status, "reason": ""})
+    assert run_suite(["two-ranks"], records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code
+    (page_file,) = tmp_path.glob("gpu_suite/*/page.md")
+    assert f"Two ranks {verdict}" in page_file.read_text()
+
+
+@pytest.mark.slow
+def test_two_rank_check_passes_with_gloo(capsys: pytest.CaptureFixture[str]) -> None:
+    two_ranks.main(gpu_suite.TRIAL_ARGS["two-ranks"].split())
+    assert capsys.readouterr().out.count(" agrees ") == 3
+
+
+@pytest.mark.parametrize("difference", [1e-9, math.nan])
+def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(two_ranks, "compare_world_sizes", lambda *_: {"sync-adamw": (difference, 1e-10)})
+    with pytest.raises(SystemExit, match="1"):
+        two_ranks.main(["--device", "cpu"])
 
 
 def test_broken_cuda_graph_misses_the_loss_goal() -> None:
