@@ -11,8 +11,9 @@ Notation: D = number of parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -20,6 +21,7 @@ from torch import Tensor
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.flat_params import dot
 from llama_c4.dynamics.objective import Objective
+from llama_c4.dynamics.passes import LOCAL_PASSES, PassResult
 from llama_c4.model.double_backward.linear import graph_only_gradients
 
 
@@ -52,25 +54,37 @@ class DoubleBackward:
 
     def __call__(self, vector: Tensor) -> Tensor:
         """Compute H v."""
+        total, _ = self._run_pass(partial(self._sum_products, vector))
+        assert total is not None
+        return total.to(self.dtype)
+
+    def _sum_products(self, vector: Tensor, batches: Sequence[Batch]) -> PassResult:
         objective = self._objective
         # A single batch needs no accumulation, so float64 would only double the memory.
         total = objective.zeros(self.dtype if len(objective.probe_set.batches) == 1 else torch.float64)
-        for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
+        for gradients in self._cached_graphs or map(self._build_graph, batches):
             hvps = self._backward(gradients, vector, retain_graph=bool(self._cached_graphs))
             objective.add(total, hvps, over=objective.probe_set.num_targets)  # total += hvps / num_targets
-        return total.to(self.dtype)
+        return total, []
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:
         """Compute v'Hv for each direction, accumulating in float64. Only one HVP is in memory at a time."""
-        objective = self._objective
-        components = [objective.layout.views(vector) for vector in vectors]
+        _, shares = self._run_pass(partial(self._sum_forms, vectors))
+        return [math.fsum(forms) / self._objective.probe_set.num_targets for forms in zip(*shares, strict=True)]
+
+    def _sum_forms(self, vectors: Sequence[Tensor], batches: Sequence[Batch]) -> PassResult:
+        components = [self._objective.layout.views(vector) for vector in vectors]
         forms = [0.0] * len(vectors)
-        for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
+        for gradients in self._cached_graphs or map(self._build_graph, batches):
             for index, vector in enumerate(vectors):
                 retain_graph = bool(self._cached_graphs) or index + 1 < len(vectors)
                 hvps = self._backward(gradients, vector, retain_graph)
                 forms[index] += math.fsum(map(dot, hvps, components[index]))
-        return [form / objective.probe_set.num_targets for form in forms]
+        return None, [forms]
+
+    def _run_pass(self, function: Callable[[Sequence[Batch]], PassResult]) -> PassResult:
+        passes = LOCAL_PASSES if self._cached_graphs else self._objective.passes  # a graph cannot leave its process
+        return passes.run(function, self._objective.probe_set.batches)
 
     def _build_graph(self, batch: Batch) -> tuple[Tensor, ...]:
         with graph_only_gradients():

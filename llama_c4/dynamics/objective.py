@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.flat_params import FlatLayout
+from llama_c4.dynamics.passes import LOCAL_PASSES, Passes, PassResult
 
 
 class LossModel(Protocol):
@@ -128,6 +129,7 @@ class Objective:
     Args:
         model: Only first derivatives are required, so the model may use hand-written backward passes.
         probe_set: Must be on the model's device.
+        passes: Runs the passes over the batches, in this process or split across ranks.
 
     Attributes:
         layout: Flat layout of the model's parameters.
@@ -137,11 +139,11 @@ class Objective:
         ValueError: The model has no parameters, or they have mixed dtypes.
     """
 
-    def __init__(self, model: LossModel, probe_set: ProbeSet) -> None:
+    def __init__(self, model: LossModel, probe_set: ProbeSet, passes: Passes = LOCAL_PASSES) -> None:
         named_parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
         if len({p.dtype for p in named_parameters.values()}) != 1:
             raise ValueError("expected a model with at least one parameter and a single parameter dtype")
-        self.model, self.probe_set = model, probe_set
+        self.model, self.probe_set, self.passes = model, probe_set, passes
         self.layout = FlatLayout.from_shapes({name: p.shape for name, p in named_parameters.items()})
         self.parameters: list[nn.Parameter] = list(named_parameters.values())
         self.size, self.dtype = self.layout.size, self.parameters[0].dtype
@@ -163,10 +165,15 @@ class Objective:
 
     def wide_gradient(self) -> Tensor:
         """Compute ∇L, [D], like `gradient`, but return it in float64 ("wide") without rounding to the model's dtype."""
-        total = self.zeros()
-        for batch in self.probe_set.batches:
-            self.add(total, self.gradients_of_sum(batch), over=self.probe_set.num_targets)
+        total, _ = self.passes.run(self._sum_gradients, self.probe_set.batches)
+        assert total is not None
         return total
+
+    def _sum_gradients(self, batches: Sequence[Batch]) -> PassResult:
+        total = self.zeros()
+        for batch in batches:
+            self.add(total, self.gradients_of_sum(batch), over=self.probe_set.num_targets)
+        return total, []
 
     def batch_gradients(self) -> Iterator[tuple[Tensor, Batch]]:
         """Yield (gradient of the batch's mean loss [D], batch) for each batch."""

@@ -22,12 +22,15 @@ from llama_c4.config.schema import EvaluationConfig, RunConfig, TopologyConfig
 from llama_c4.config.validation.rules import list_measured_dynamics, measures_micro_batches
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set import FixedSetStream
+from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.data.loading.rank_stream import RankStream
 from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.dynamics.objective import ProbeSet
+from llama_c4.dynamics.passes import LOCAL_PASSES, DistributedPasses, Passes
 from llama_c4.dynamics.probe_sets import spread_set
 from llama_c4.dynamics.recording.files import DynamicsFiles, has_dynamics_files
+from llama_c4.dynamics.recording.other_ranks import MicroBatchObserver
 from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.evaluation.forward_consistency import ForwardPasses
@@ -170,6 +173,31 @@ class _RestoringProbe:
         return record
 
 
+def share_dynamics(
+    config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine
+) -> tuple[Passes, MicroBatchObserver | None]:
+    """Set up this rank's part in the dynamics of a data-parallel run. Every rank must call this function once.
+
+    Returns:
+        The arguments `passes` and `other_ranks` of rank 0's `RunContext`.
+    """
+    ranks = shared.runtime.ranks
+    if ranks.size == 1 or isinstance(engine, PackedEngine) or not list_measured_dynamics(config.dynamics):
+        return LOCAL_PASSES, None
+    observer = None
+    if measures_micro_batches(config.trainer, config.dynamics):
+        observer = MicroBatchObserver(config.dynamics, engine.model)
+        if not ranks.is_rank_zero:
+            engine.observer = observer
+    replicas = [replica for replica in (shared.runtime, observer, _get_fixed_set(stream)) if replica is not None]
+    return DistributedPasses(ranks, engine.model, replicas), observer
+
+
+def _get_fixed_set(stream: BlockStream) -> InMemoryBlocks | None:
+    full_stream = stream.stream if isinstance(stream, RankStream) else stream
+    return full_stream.blocks if isinstance(full_stream, FixedSetStream) else None
+
+
 def build_dynamics_recorder(
     config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine, run_dir: Path, clock: TrainingClock
 ) -> DynamicsRecorder | None:
@@ -187,15 +215,10 @@ def build_dynamics_recorder(
             f"dynamics.files_without={unknown[0]}: not a parameter of this model; choose from {', '.join(names[:20])}"
             f"{', …' if len(names) > 20 else ''}"
         )
-    if runtime.ranks.size > 1 and measures_micro_batches(config.trainer, config.dynamics):
-        raise ConfigError(
-            "dynamics.noise with trainer=full_batch requires a single process. Train without data parallelism, or "
-            "set dynamics.noise=null."
-        )
+    passes, other_ranks = share_dynamics(config, shared, stream, engine)
 
     def is_stopped() -> bool:
-        # With several ranks, reading `requested` is a collective. Only rank 0 measures, so it must not be read here.
-        return runtime.ranks.size == 1 and shared.stop.requested
+        return shared.stop.requested or runtime.ranks.is_stopped  # the first is only rank 0's own flag
 
     def build_probe_set() -> ProbeSet:
         fixed_tokens, context_length = config.data.fixed_tokens, config.model.context_length
@@ -214,15 +237,16 @@ def build_dynamics_recorder(
         return sequences
 
     def compute_fixed_set_losses(model: LanguageModel, state: ResumeState) -> np.ndarray:
-        full_stream = stream.stream if isinstance(stream, RankStream) else stream
-        assert isinstance(full_stream, FixedSetStream)  # guaranteed by config validation
+        blocks = _get_fixed_set(stream)
+        assert blocks is not None  # guaranteed by config validation
         return token_losses(
             model,
-            full_stream.blocks,
+            blocks,
             batch_size=config.evaluation.batch_size,
             runtime=runtime,
             stop_requested=is_stopped,
             state=state,
+            passes=passes,
         )
 
     @contextmanager
@@ -239,5 +263,7 @@ def build_dynamics_recorder(
         token_losses=compute_fixed_set_losses,
         stop_requested=is_stopped,
         pause_training_timer=pause_training_timer,
+        passes=passes,
+        other_ranks=other_ranks,
     )
     return DynamicsRecorder(config.dynamics, model, files, context)

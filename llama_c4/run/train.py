@@ -33,7 +33,7 @@ from llama_c4.run.lifecycle import Run
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.model_checks import check_custom_model
-from llama_c4.run.probes import build_dynamics_recorder, build_shared_context
+from llama_c4.run.probes import build_dynamics_recorder, build_shared_context, share_dynamics
 from llama_c4.run.sources.start import needs_source, open_start
 from llama_c4.run.storage import claim_run_folder
 from llama_c4.runtime.distributed import DistributedStop, Ranks, init_distributed
@@ -176,6 +176,7 @@ def _build_and_train(
         setup.close()
         if folder is None:
             del weights
+            share_dynamics(config, shared, stream, engine)
             return run_follower(config, shared, stream, engine, run_dir)
         display = build_display(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets

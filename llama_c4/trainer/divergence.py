@@ -44,7 +44,6 @@ class DivergenceCheck:
         """
         is_consistent = is_replicated or runtime.ranks.size == 1
         is_deferred = runtime.is_asynchronous and is_consistent and is_fused_adamw(optimizer)
-        self._is_rank_zero = runtime.ranks.is_rank_zero
         self.skip = torch.zeros((), dtype=torch.float32, device=runtime.device) if is_deferred else None
         self._pending: list[PendingUpdate] = []
 
@@ -66,12 +65,8 @@ class DivergenceCheck:
     def defer(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
         """Queue an update for `raise_if_diverged`. The device must already have updated `skip` for it."""
         self._pending.append((update, lrs, torch.stack((loss, norm)).view(2, -1)))
-        if len(self._pending) < MAX_PENDING_UPDATES:
-            return
-        if self._is_rank_zero:
+        if len(self._pending) == MAX_PENDING_UPDATES:
             self.raise_if_diverged()
-        else:  # rank 0 has the same values, and must be the first to raise so that it records the run as diverged
-            self._pending = []
 
     @contextmanager
     def discard_deferred(self) -> Iterator[None]:

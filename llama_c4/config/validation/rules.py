@@ -349,11 +349,6 @@ def check_data_parallel(config: RunConfig) -> Iterator[str]:
             f"{describe_world(config.runtime)}: every rank holds the same number of packed workers, so the number of "
             f"ranks must divide topology.num_workers={workers}. Use one of {divisors}."
         )
-    if num_processes > 1 and measures_micro_batches(config.trainer, config.dynamics):
-        yield (
-            f"runtime.processes={num_processes}: with trainer=full_batch, dynamics.noise needs all micro-batches in "
-            "one process. Set runtime.processes=1 or dynamics.noise=null."
-        )
 
 
 def measures_micro_batches(trainer: TrainerConfig, dynamics: DynamicsConfig) -> bool:

@@ -15,14 +15,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.data.batch import IGNORE_INDEX
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.flat_params import Partition
 from llama_c4.dynamics.objective import Objective, SplitHalf
+from llama_c4.dynamics.passes import PassResult
 
 STEP_MULTIPLES = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
 """Step multiples a at which the loss is evaluated, in addition to 0."""
@@ -158,14 +160,19 @@ def probe_line(
     )
 
 
-@torch.no_grad()
 def _sum_sequence_losses(objective: Objective, losses: TokenLosses) -> np.ndarray:
     """Compute the summed loss of each sequence at the current weights, [sequences] float64."""
+    _, sums = objective.passes.run(partial(_sum_batch_losses, losses), objective.probe_set.batches)
+    return np.concatenate(sums)
+
+
+@torch.no_grad()
+def _sum_batch_losses(losses: TokenLosses, batches: Sequence[Batch]) -> PassResult:
     sums = []
-    for batch in objective.probe_set.batches:
+    for batch in batches:
         token_losses = losses(batch.tokens, batch.targets).double()
         sums.append(token_losses.masked_fill(batch.targets == IGNORE_INDEX, 0).sum(dim=-1).flatten())
-    return torch.cat(sums).cpu().numpy()
+    return None, [batch_sums.cpu().numpy() for batch_sums in sums]
 
 
 @dataclass(frozen=True)

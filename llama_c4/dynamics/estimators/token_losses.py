@@ -8,13 +8,15 @@ Notation: M = number of sequences, T = tokens per sequence.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
 from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
+from llama_c4.dynamics.passes import LOCAL_PASSES, Passes, PassResult
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.stop_signals import Stopped
@@ -29,6 +31,7 @@ def token_losses(
     runtime: Runtime,
     stop_requested: Callable[[], bool] = lambda: False,
     state: dict[str, Any] | None = None,
+    passes: Passes = LOCAL_PASSES,
 ) -> np.ndarray:
     """Compute the loss of every token, in the run's precision.
 
@@ -41,6 +44,7 @@ def token_losses(
         runtime: Provides the device and the autocast context.
         stop_requested: Polled before every batch.
         state: If a stop is requested, the finished rows are stored in this dict. Pass the same dict again to resume.
+        passes: Runs the forward passes, in this process or one batch per rank at a time.
 
     Returns:
         Losses in nats, [M, T] float16 (relative error 2^-11); NaN at padding.
@@ -51,13 +55,24 @@ def token_losses(
     losses = np.full((len(blocks), blocks.context_length), np.nan, dtype=np.float16)
     finished_rows: np.ndarray = state["rows"].cpu().numpy() if state else losses[:0]
     losses[: len(finished_rows)] = finished_rows
-    with preserve_state(model), runtime.autocast():
-        for first_row in range(len(finished_rows), len(blocks), batch_size):
+    compute = partial(_compute_batch_losses, model, blocks, batch_size, runtime)
+    with preserve_state(model), passes.measuring():
+        for first_row in range(len(finished_rows), len(blocks), batch_size * passes.num_shares):
             if stop_requested():
                 if state is not None:
                     state["rows"] = torch.from_numpy(losses[:first_row])
                 raise Stopped
-            rows = np.arange(first_row, min(first_row + batch_size, len(blocks)))
-            batch = blocks.gather(rows, device=runtime.device)
-            losses[rows] = model.token_losses(batch.tokens, batch.targets).half().cpu().numpy()
+            end_row = min(first_row + batch_size * passes.num_shares, len(blocks))
+            losses[first_row:end_row] = np.concatenate(passes.run(compute, range(first_row, end_row, batch_size))[1])
     return losses
+
+
+def _compute_batch_losses(
+    model: LanguageModel, blocks: InMemoryBlocks, batch_size: int, runtime: Runtime, first_rows: Sequence[int]
+) -> PassResult:
+    losses = []
+    for first_row in first_rows:
+        batch = blocks.gather(np.arange(first_row, min(first_row + batch_size, len(blocks))), device=runtime.device)
+        with runtime.autocast():
+            losses.append(model.token_losses(batch.tokens, batch.targets).half().cpu().numpy())
+    return None, losses

@@ -10,7 +10,8 @@ Notation: D = number of parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import numpy as np
 import torch
@@ -22,6 +23,8 @@ from llama_c4.dynamics.estimators.line_probe import Line, LineFit, probe_blocks,
 from llama_c4.dynamics.estimators.secant import Secant
 from llama_c4.dynamics.estimators.singular_values import singular_values, summarize
 from llama_c4.dynamics.flat_params import by_kind, by_layer, dot, norm
+from llama_c4.dynamics.objective import Objective
+from llama_c4.dynamics.passes import PassResult
 from llama_c4.dynamics.recording.context import (
     WHOLE_MODEL,
     StatisticResult,
@@ -193,17 +196,27 @@ def _build_noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float
 
 def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStats, Tensor]:
     """Treat the probe set's batches as micro-batches, and return their statistics and mean gradient [D]."""
-    objective, rows, mean_gradient = context.objective, MicroBatchRows(), context.objective.zeros()
-    previous_gradient = None if context.previous is None else context.layout.views(context.previous.gradient)
-    for index, batch in enumerate(objective.probe_set.batches):
+    objective, rows = context.objective, MicroBatchRows()
+    observe = partial(_observe_batches, objective, None if context.previous is None else context.previous.gradient)
+    mean_gradient, shares = objective.passes.run(observe, range(len(objective.probe_set.batches)))
+    for share in shares:
+        rows.merge(share, objective.device)
+    micro_batches = rows.compute_stats()
+    assert micro_batches is not None and mean_gradient is not None
+    return micro_batches, mean_gradient
+
+
+def _observe_batches(objective: Objective, previous: Tensor | None, indices: Sequence[int]) -> PassResult:
+    rows, mean_gradient = MicroBatchRows(), objective.zeros()
+    previous_gradient = None if previous is None else objective.layout.views(previous)
+    for index in indices:
+        batch = objective.probe_set.batches[index]
         with torch.enable_grad():
-            loss = context.model.loss_sum(batch.tokens, batch.targets)
+            loss = objective.model.loss_sum(batch.tokens, batch.targets)
             gradients = [g.to_dense() for g in torch.autograd.grad(loss, objective.parameters, materialize_grads=True)]
         rows.add(index, gradients, loss, batch.num_targets, previous_gradient)
         objective.add(mean_gradient, gradients, over=objective.probe_set.num_targets)
-    micro_batches = rows.compute_stats()
-    assert micro_batches is not None
-    return micro_batches, mean_gradient
+    return mean_gradient, [rows.state_dict()]
 
 
 # --- line probes ------------------------------------------------------------------------------------------------------

@@ -91,13 +91,18 @@ class MicroBatchRows:
 
     def state_dict(self) -> dict[str, Any]:
         """Return each row's index and token count ("places"), and the stacked rows (None if there are none)."""
-        rows = [row for _, row in self._rows.values()]
+        entries = sorted(self._rows.items())
         return {
-            "places": [(index, num_targets) for index, (num_targets, _) in self._rows.items()],
-            "rows": torch.stack(rows) if rows else None,
+            "places": [(index, num_targets) for index, (num_targets, _) in entries],
+            "rows": torch.stack([row for _, (_, row) in entries]).cpu() if entries else None,
         }
 
     def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
         """Restore the rows from `state_dict`."""
+        self.clear()
+        self.merge(state, device)
+
+    def merge(self, state: dict[str, Any], device: torch.device) -> None:
+        """Add the rows of a `state_dict`, such as those of another rank."""
         rows = () if state["rows"] is None else state["rows"].to(device).unbind()
-        self._rows = {index: (count, row) for (index, count), row in zip(state["places"], rows, strict=True)}
+        self._rows |= {index: (count, row) for (index, count), row in zip(state["places"], rows, strict=True)}

@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -28,6 +29,7 @@ from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, dot
 from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
+from llama_c4.dynamics.passes import LOCAL_PASSES, Passes
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.dynamics.recording.context import Statistic, StatisticResult, UpdateContext
 from llama_c4.dynamics.recording.files import DynamicsFiles
@@ -40,6 +42,7 @@ from llama_c4.dynamics.recording.first_order import (
     measure_singular_values,
 )
 from llama_c4.dynamics.recording.micro_batches import MicroBatchRows
+from llama_c4.dynamics.recording.other_ranks import MicroBatchObserver
 from llama_c4.dynamics.recording.partial_result import PartialResult, ResumeState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.dynamics.recording.second_order import (
@@ -49,7 +52,7 @@ from llama_c4.dynamics.recording.second_order import (
     measure_sharpness,
     measure_spectrum,
 )
-from llama_c4.dynamics.recording.update_snapshot import Snapshot, swap_weights
+from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient, swap_weights
 from llama_c4.metrics.records import Record
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import set_lr
@@ -87,6 +90,8 @@ class RunContext:
             [sequences, tokens], resuming from the given state.
         stop_requested: Polled between statistics and before each Hessian-vector product of an iterative estimator.
         pause_training_timer: Returns a context manager whose duration is excluded from the training time.
+        passes: Runs the passes over the probe set, in this process or split across ranks.
+        other_ranks: Holds the micro-batch statistics of the other ranks in data-parallel full-batch training.
     """
 
     probe_set: Callable[[], ProbeSet]
@@ -95,6 +100,8 @@ class RunContext:
     token_losses: Callable[[LanguageModel, ResumeState], np.ndarray]
     stop_requested: Callable[[], bool]
     pause_training_timer: Callable[[], AbstractContextManager[object]]
+    passes: Passes = LOCAL_PASSES
+    other_ranks: MicroBatchObserver | None = None
 
 
 class DynamicsRecorder:
@@ -114,7 +121,7 @@ class DynamicsRecorder:
         self._aliases = [(n, names[p]) for n, p in model.named_parameters(remove_duplicate=False) if n != names[p]]
         self._snapshot: Snapshot | None = None
         self._previous: Snapshot | None = None
-        self._micro_batch_rows = MicroBatchRows()
+        self._micro_batch_rows, self._has_uncollected_rows = MicroBatchRows(), False
         self._results: dict[str, StatisticResult] = {}  # finished statistics of the current update, kept across a stop
         self._partial_result = PartialResult()  # progress of the interrupted statistic
         self._noise = NoiseAverage(AVERAGE_DECAY)
@@ -141,6 +148,8 @@ class DynamicsRecorder:
             )
         self.num_rows_written = max(self.num_rows_written, num_rows)  # older checkpoints do not store the row count
         self._progress, self._show, self._warn = MeasurementProgress(log), show, log
+        if self._run.other_ranks is not None and self._snapshot is not None:
+            self._run.other_ranks.send_gradient(self._run.passes, self._snapshot)
 
     # --- during an update ---------------------------------------------------------------------------------------------
 
@@ -173,16 +182,23 @@ class DynamicsRecorder:
             has_previous = previous is not None and previous.number == number - 1
             previous_gradient = self._layout.views(previous.gradient) if previous is not None and has_previous else None
             self._micro_batch_rows.add(index, gradients, loss_sum, num_targets, previous_gradient)
+        self._has_uncollected_rows = True
+
+    def _collect_rows(self) -> None:
+        """Add the micro-batch rows that the other ranks have computed since the last call."""
+        if self._run.other_ranks is not None and self._has_uncollected_rows:
+            with self._timed("noise"):
+                for rows in self._run.other_ranks.collect_rows(self._run.passes):
+                    self._micro_batch_rows.merge(rows, self._device)
+        self._has_uncollected_rows = False
 
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
         """Copy the gradient and the weights."""
         with self._timed_overhead("copies"):
             is_consecutive = self._snapshot is not None and self._snapshot.number == update.number - 1
             self._previous = self._snapshot if is_consecutive else None
-            if len(gradients) < len(self._parameters):  # parameters that the update did not use have no gradient
-                remaining = iter(gradients)
-                gradients = [torch.zeros_like(p) if p.grad is None else next(remaining) for p in self._parameters]
-            gradient, weights = self._layout.flatten(gradients), self._layout.flatten(self._parameters)
+            gradient = flatten_gradient(self._parameters, self._layout, gradients)
+            weights = self._layout.flatten(self._parameters)
             self._snapshot = Snapshot(update.number, update.end_targets - update.targets, lr, loss, gradient, weights)
 
     def after_step(self, update: Update) -> None:
@@ -210,6 +226,7 @@ class DynamicsRecorder:
         snapshot = self._snapshot
         if snapshot is None or snapshot.number != progress.update or snapshot.weights is None:
             return  # resumed from a checkpoint that was saved without a recorder
+        self._collect_rows()
         with self._timed("norms"):
             events = self._detect_events(snapshot) if self._config.on_event else []
         due_by_name = {
@@ -247,11 +264,8 @@ class DynamicsRecorder:
             if pending := [name for name in names if name in STATISTICS and name not in self._results]:
                 context = self._build_context(snapshot)
                 # Switching backends runs a self-check, which would dominate the cost of cheap statistics like norms.
-                with (
-                    use_hvp_backend(self._config.hessian, self._model)
-                    if _needs_forward_pass(pending, context)
-                    else nullcontext()
-                ):
+                backend = partial(use_hvp_backend, self._config.hessian, self._model)
+                with self._run.passes.measuring(backend) if _needs_forward_pass(pending, context) else nullcontext():
                     for name in pending:
                         self._raise_if_stopped()
                         num_hvps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
@@ -301,7 +315,7 @@ class DynamicsRecorder:
             micro_batches=self._micro_batch_rows.compute_stats(),
             is_full_batch=self._run.is_full_batch,
             model=self._model,
-            objective=Objective(self._model, self._run.probe_set()),
+            objective=Objective(self._model, self._run.probe_set(), self._run.passes),
             optimizer=self._run.optimizer,
             noise=self._noise,
             context_length=self._model.config.context_length,
@@ -378,6 +392,7 @@ class DynamicsRecorder:
         interrupted statistic.
         """
         self._files.sync()
+        self._collect_rows()
         return {
             "rows_written": self.num_rows_written,
             "seen": None if self._snapshot is None else self._snapshot.state_dict(),

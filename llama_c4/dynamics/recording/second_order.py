@@ -98,7 +98,7 @@ def _measure_on_halves(
     if len(probe_set.batches) < 2:
         return derive_scalars(compute_forms(context.objective))
     halves = probe_set.halves()
-    half_forms = [compute_forms(Objective(context.model, half)) for half in halves]
+    half_forms = [compute_forms(Objective(context.model, half, context.objective.passes)) for half in halves]
     half_weights = [half.num_targets / probe_set.num_targets for half in halves]
     full_scalars = derive_scalars(
         {key: sum(w * f[key] for w, f in zip(half_weights, half_forms, strict=True)) for key in half_forms[0]}
@@ -114,10 +114,8 @@ def measure_sharpness(context: UpdateContext) -> StatisticResult:
     """Measure the extreme Hessian eigenvalues and the optimizer's distance from the edge of stability."""
     scalars, diagnostics = _run_searches(context, context.objective)
     if len(context.objective.probe_set.batches) > 1:
-        halves = (
-            _run_searches(context, Objective(context.model, half)) for half in context.objective.probe_set.halves()
-        )
-        half_results = list(halves)
+        halves, passes = context.objective.probe_set.halves(), context.objective.passes
+        half_results = [_run_searches(context, Objective(context.model, half, passes)) for half in halves]
         scalars = _add_split_half_errors(scalars, *(half_scalars for half_scalars, _ in half_results))
         diagnostics[HVP_COUNT_KEY] += sum(half_diagnostics[HVP_COUNT_KEY] for _, half_diagnostics in half_results)
     return StatisticResult(scalars | diagnostics)

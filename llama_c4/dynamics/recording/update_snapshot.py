@@ -50,6 +50,14 @@ class Snapshot:
         return cls(**values)
 
 
+def flatten_gradient(parameters: Sequence[nn.Parameter], layout: FlatLayout, gradients: Sequence[Tensor]) -> Tensor:
+    """Flatten the gradients of the parameters that have a `.grad` into [D], with zeros for unused parameters."""
+    if len(gradients) < len(parameters):
+        remaining = iter(gradients)
+        gradients = [torch.zeros_like(p) if p.grad is None else next(remaining) for p in parameters]
+    return layout.flatten(gradients)
+
+
 @contextmanager
 def swap_weights(parameters: Sequence[nn.Parameter], layout: FlatLayout, weights: Tensor) -> Iterator[None]:
     """Temporarily load flat weights [D] into the parameters. They are restored bit-exactly, even after an error."""

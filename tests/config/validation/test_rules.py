@@ -93,7 +93,6 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     ),
     (["trainer=full_batch", "topology=identity"], "topology=sync or trainer=stochastic"),
     ([*PACKED, "runtime.processes=3"], "1, 2, 4"),
-    (["trainer=full_batch", "dynamics.noise=1", "runtime.processes=2"], "dynamics.noise=null"),
     (SEPARATE, "runtime.seed=[42,43,44,45] or topology.streams=shared"),
     (["topology=identity", "runtime.seed=[1,2,3,4]"], "runtime.seed=1, or"),
     ([*PACKED, "runtime.seed=[7,8]"], "topology.name=identity topology.streams=separate"),
