@@ -27,27 +27,13 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.profiling.local_ranks import run_on_ranks
 from llama_c4.run.train import run_training
 
-SHARED_OVERRIDES = [
-    "model=tiny",
-    "model.context_length=16",
-    "model.vocab_size=64",
-    "data=markov",
-    "data.train_tokens=8192",
-    "data.validation_tokens=512",
-    "data.successors=4",
-    "training.batch_tokens=128",
-    "training.micro_batch_size=2",
-    "training.epoch_tokens=320",
-    "training.total_tokens=640",
-    "lr_schedule.warmup_steps=2",
-    "evaluation.subset_blocks=8",
-    "logging.log_every=1",
-    "logging.progress=off",
-    "runtime.precision=float64",
-    "runtime.compile=false",
-    "runtime.threads=1",
-    "runtime.cuda_graph=false",
-]
+SHARED_OVERRIDES = (
+    *("model=tiny", "model.context_length=16", "model.vocab_size=64", "lr_schedule.warmup_steps=2"),
+    *("data=markov", "data.train_tokens=8192", "data.validation_tokens=512", "data.successors=4"),
+    *("training.batch_tokens=128", "training.micro_batch_size=2", "training.epoch_tokens=320"),
+    *("training.total_tokens=640", "evaluation.subset_blocks=8", "logging.log_every=1", "logging.progress=off"),
+    *("runtime.precision=float64", "runtime.compile=false", "runtime.threads=1", "runtime.cuda_graph=false"),
+)
 CASES = {
     "sync-adamw": (),
     "sync-muon": ("optim=muon",),
@@ -56,7 +42,7 @@ CASES = {
     "sync-compiled": ("runtime.precision=float32", "runtime.compile=true"),
 }
 TOLERANCES = {"float64": 1e-10, "float32": 1e-4}
-"""Largest relative difference of a loss. A gradient that misses one rank changes the losses by more than 1e-3."""
+"""Largest relative difference of a loss, by precision. Only the order of summation may differ."""
 
 
 def _train(configs: Sequence[RunConfig]) -> None:
