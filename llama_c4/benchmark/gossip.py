@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from multiprocessing.connection import Connection
+from pathlib import Path
 from statistics import median
 
 import torch
@@ -38,6 +39,7 @@ from llama_c4.topology.exchange import Exchange
 from llama_c4.topology.rounds import Neighbours
 from llama_c4.trainer.packed import PackedEngine
 
+NAMESPACE_LINK = Path("/proc/self/ns/net")
 NUM_RANKS = 2
 CALIBRATION_ROUNDS = 3
 HEADER_OVERHEAD = 1514 / 1448
@@ -103,7 +105,7 @@ def _measure_rank(options: argparse.Namespace, rank: int, pipe: Connection | Non
 
 def _measure_in_namespace(options_json: str, outer_namespace: str) -> None:
     """Start rank 1, run rank 0, and print the results as JSON."""
-    if os.readlink("/proc/self/ns/net") == outer_namespace:
+    if str(NAMESPACE_LINK.readlink()) == outer_namespace:
         raise SystemExit("not in a private network namespace, so the loopback device must not be throttled")
     options = argparse.Namespace(**json.loads(options_json))
     subprocess.run(["ip", "link", "set", "lo", "mtu", "1500", "up"], check=True)
@@ -127,7 +129,7 @@ def main(args: Sequence[str] | None = None) -> None:
         raise SystemExit(f"{', '.join(missing)}: not found on PATH. Install util-linux and iproute2.")
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     code = "import sys; from llama_c4.benchmark import gossip; gossip._measure_in_namespace(*sys.argv[1:])"
-    arguments = json.dumps(vars(options)), os.readlink("/proc/self/ns/net")
+    arguments = json.dumps(vars(options)), str(NAMESPACE_LINK.readlink())
     child = subprocess.run([*unshare, sys.executable, "-c", code, *arguments], stdout=subprocess.PIPE, text=True)
     if child.returncode:
         raise SystemExit(f"the benchmark failed in its network namespace (`{' '.join(unshare)}`); see the error above")
