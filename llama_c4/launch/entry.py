@@ -25,13 +25,14 @@ from llama_c4.launch.allocation import limit_threads, read_allocated_cores
 from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, read_submission, run_job_function, was_cancelled
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import SlotPaths, read_record
-from llama_c4.launch.slurm.requeue import read_restart_count, record_timeout_and_check_limit, requeue
+from llama_c4.launch.slurm.requeue import is_preempted, read_restart_count, record_timeout_and_check_limit, requeue
 from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.torchrun_env import share_startup_errors
 
 logger = get_logger(__name__)
 
@@ -60,7 +61,8 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
             "WORLD_SIZE in the launcher's setup, environment or python."
         )
     overrides = [f"runtime.processes={num_tasks}"] if num_tasks > 1 and not is_srun_rank else []
-    job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"], overrides)
+    with share_startup_errors():
+        job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"], overrides)
     if is_srun_rank:  # rank 0 may not have written the record yet
         job = dataclasses.replace(job, scheduler_id=_read_job_id())
     elif (record := read_record(paths)) is not None:
@@ -105,6 +107,9 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     restarts, max_restarts = read_restart_count(os.environ), attempt.submission.resources.restarts or 0
     # `perform` runs the job's function.
     result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
+    if submission.resources.num_tasks > 1 and result.state == "failed" and is_preempted(task_id):
+        # A preemption can kill or delay a rank that is still starting. A real error recurs in the next attempt.
+        result = AttemptResult("stopped", f"preempted: {result.reason}", EXIT_STOPPED)
     attempt.write_result(result)
     if result.state == "stopped":
         result = _requeue_or_fail(attempt, result, task_id, restarts=restarts, max_restarts=max_restarts)

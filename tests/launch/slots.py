@@ -185,6 +185,11 @@ def one_rank_fails(folder: Path, stage: str, slot: int) -> None:
     raise TrainingError("the disk is full" if rank == slot else "lost the other rank")
 
 
+def loses_a_rank(folder: Path, stage: str, slot: int) -> None:
+    """Fail as rank 0 does when another rank has exited."""
+    raise TrainingError("lost the other rank")
+
+
 class AwaitPreemption:
     """A callback that blocks a job's first attempt in its third update, until a stop signal arrives."""
 

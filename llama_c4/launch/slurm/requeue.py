@@ -20,6 +20,7 @@ TERMINATING_STATES = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "PENDI
 TIME_LIMIT = "TimeLimit"
 EARLY_SIGNAL_SECONDS = 60
 """SLURM may send the warning signal this much earlier than requested."""
+_PREEMPTED = re.compile(r"\bPreemptTime=\d")
 
 
 def read_restart_count(environ: Mapping[str, str]) -> int:
@@ -71,7 +72,7 @@ def record_timeout_and_check_limit(attempt: Attempt, job: str) -> str:
         return ""
     details = _show_task(job)
     times = re.search(r"\bRunTime=([\d:-]+) TimeLimit=(\S+)", details)
-    if times is None or times[1] == "00:00:00" or re.search(r"\bPreemptTime=\d", details):
+    if times is None or times[1] == "00:00:00" or _PREEMPTED.search(details):
         return ""
     if parse_time_limit(times[2]) - parse_time_limit(times[1]) > (resources.signal_seconds or 0) + EARLY_SIGNAL_SECONDS:
         return ""
@@ -84,6 +85,11 @@ def record_timeout_and_check_limit(attempt: Attempt, job: str) -> str:
         f"reached its time limit, and {resources.describe('max_num_timeout')} allows no more requeues; "
         "run the same command to resume"
     )
+
+
+def is_preempted(job: str) -> bool:
+    """Check whether SLURM has begun to preempt the current attempt of a job, given as for `requeue`."""
+    return _PREEMPTED.search(_show_task(job)) is not None
 
 
 def _show_task(job: str) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle, islice
@@ -19,6 +20,7 @@ from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
+from llama_c4.config.world import read_rank_info
 from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
 from llama_c4.launch.search.sweeper_config import BASIC_SWEEPER, check_same_sweeper, check_sweeper
@@ -131,6 +133,9 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
     callback_args = {"config": config, "config_name": config.hydra.job.config_name}
     if Path(read_unresolved(config.hydra.sweep, "dir")) == Path(UNSET_DIR):  # callbacks write their files there
         config.hydra.sweep.dir = str(sweep.search.folder) if sweep.search else sweep.jobs[0].config.run.output_dir
+    if read_rank_info().rank > 0:  # rank 0 runs the callbacks and reports the progress
+        with use_as_hydra_config(config), _silence_launch_logs():
+            return _run_grid(sweep, train)
     with (
         use_as_hydra_config(config),
         configure_logging("hydra.hydra_logging", read_logging(config, "hydra.hydra_logging")),
@@ -141,6 +146,17 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
             return sweep.search.run(partial(_run_batch, sweep, train)) if sweep.search else _run_grid(sweep, train)
         finally:
             callbacks.on_multirun_end(**callback_args)
+
+
+@contextmanager
+def _silence_launch_logs() -> Iterator[None]:
+    launch_logger = logging.getLogger("llama_c4.launch")
+    level = launch_logger.level
+    launch_logger.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        launch_logger.setLevel(level)
 
 
 def _run_grid(sweep: Sweep, train: Train) -> int:
@@ -168,7 +184,8 @@ def _run_grid(sweep: Sweep, train: Train) -> int:
 
 def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
     """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time, shorter WSD runs before longer."""
-    resolve_sweep_code_changes(job.config for job in jobs)
+    if read_rank_info().rank == 0:  # it may move run folders
+        resolve_sweep_code_changes(job.config for job in jobs)
     trunks = plan_trunks([job.config for job in jobs])
     for line in trunks.describe() if sweep.launch is None else ():  # other launchers log it with their forecast
         logger.info(line)

@@ -19,6 +19,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
+from llama_c4.config.world import read_rank_info
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.manifest import read_manifest
@@ -145,7 +146,10 @@ def find_queued_trunks(jobs: Sequence[Job], *, on: str) -> list[TrunkSource]:
 
 def order_in_waves(jobs: Sequence[Job], plan: TrunkPlan) -> list[list[Job]]:
     """Group jobs by budget, smallest first, if any job starts from another's trunk. Otherwise return one group."""
-    if not any(isinstance(source.job, int) for source in plan.sources.values()):
+    is_ordered = any(isinstance(source.job, int) for source in plan.sources.values())
+    if read_rank_info().size > 1:  # all ranks need the same order, but the plan depends on the files that each sees
+        is_ordered = any(shares_trunks(job.config) for job in jobs)
+    if not is_ordered:
         return [list(jobs)]
     waves: dict[int, list[Job]] = defaultdict(list)
     for job in jobs:

@@ -47,7 +47,7 @@ from llama_c4.run.hydra.settings import (
     read_logging,
 )
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.torchrun_env import override_environment, read_rank_info
+from llama_c4.runtime.torchrun_env import override_environment, read_rank_info, share_startup_errors
 
 __all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "read_loss", "run_hydra_job"]
 
@@ -105,7 +105,10 @@ def run_hydra_job(job: HydraJob, train: Callable[[], int]) -> int:
     Raises:
         ConfigError: A Hydra setting is invalid; nothing was written.
     """
-    with activate_jobs([job], train) as (active,), use_as_hydra_config(active.full_config):
+    with ExitStack() as stack:
+        with share_startup_errors():  # in a sweep, this rank would otherwise be one job ahead of the others
+            (active,) = stack.enter_context(activate_jobs([job], train))
+        stack.enter_context(use_as_hydra_config(active.full_config))
         if job.num is not None or not active.callbacks.callbacks:
             return train()
         arguments = {"config": active.full_config, "config_name": active.full_config.hydra.job.config_name}

@@ -429,6 +429,23 @@ def test_a_finished_job_does_nothing_when_restarted(
     assert [s.starts for s in SlurmCluster().read_statuses(folder, [stage])] == [0, 0, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("preempted", "exit_code"), [("None", 1), ("2026-01-01T00:00:00", 75)])
+def test_rank_zero_requeues_after_a_failure_only_if_the_job_is_being_preempted(
+    preempted: str, exit_code: int, fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = make_stage("a", 3, "loses_a_rank", nodes=2)
+    SlurmCluster().submit(folder, [stage])
+    fake.set_output("scontrol", f"JobId=5 JobState=RUNNING PreemptTime={preempted}\n")
+    monkeypatch.setenv("SLURM_JOB_ID", "5")
+    monkeypatch.setenv("SLURM_PROCID", "0")
+    assert subprocess.run([sys.executable, "-c", JOB, stage.call, str(folder)], timeout=600).returncode == exit_code
+    assert ("requeue 5" in fake.calls("scontrol")) == (exit_code == 75)
+    # A node failure looks the same to rank 0, and SLURM then requeues the job.
+    fake.set_output("squeue", f"1_2|PENDING|None|{read_manifest(folder)[0].name}\n")
+    assert SlurmCluster().read_statuses(folder, [stage])[2].state == "stopped"
+
+
 def test_requeueing_an_already_pending_job_succeeds(fake: FakeSlurm) -> None:
     fake.fails("scontrol", "slurm_load_jobs error", "Job is pending execution for job 5")
     assert requeue("5", pause_seconds=0) == ""

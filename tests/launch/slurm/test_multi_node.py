@@ -1,0 +1,94 @@
+"""Jobs with one rank on each of two nodes of a real SLURM."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.paths import SlotPaths, make_folders
+from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.launch.stages import TERMINAL_STATES
+from tests.end_to_end.conftest import micro_overrides
+from tests.launch.slots import PREFIX, rows
+from tests.launch.slurm.cluster import TestCluster
+from tests.launch.stages import make_stage, states, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
+
+
+def read_exits(slurm: TestCluster, folder: Path) -> list[str]:
+    """Wait until all ranks of a folder's jobs have exited, and return each job's `STATE|EXIT_CODE`, sorted."""
+    jobs = [str(submission.job) for submission in read_manifest(folder)]
+    wait_until(lambda: not set(jobs) & set(slurm.run("squeue", "--noheader", "--format=%F").stdout.split()))
+    details = "".join(slurm.run("scontrol", "--oneliner", "show", "job", job).stdout for job in jobs)
+    return sorted(map("|".join, re.findall(r"JobState=(\w+) .* ExitCode=(\S+)", details)))
+
+
+def test_a_preempted_two_node_job_ends_like_an_uninterrupted_srun(
+    slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path
+) -> None:
+    def build_overrides(name: str) -> list[str]:
+        callback = f"+callbacks.pause._target_={PREFIX}.AwaitPreemption"
+        return [*micro_overrides(micro_cache, tmp_path / name), callback, "runtime.precision=float64"]
+
+    settings = ["nodes=2", "gpus_per_node=1", "partition=low", "detach=true"]
+    launcher = ["hydra/launcher=submitit_slurm", *(f"hydra.launcher.{setting}" for setting in settings)]
+    assert main(["train", "-m", *launcher, *build_overrides("job")]) == 0
+    (folder,) = tmp_path.glob("job/sweeps/*")
+    stages = [read_manifest(folder)[0].as_stage]
+    wait_until(
+        lambda: (tmp_path / "job/waits").exists() or cluster.read_statuses(folder, stages)[0].state in TERMINAL_STATES
+    )
+    slurm.preempt()
+    cluster.wait(folder, stages)
+    (status,) = cluster.read_statuses(folder, stages)
+    assert (status.state, status.starts) == ("succeeded", 2), SlotPaths(folder, status.stage, 0).log.read_text()
+    assert read_exits(slurm, folder) == ["COMPLETED|0:0"]
+
+    command = [sys.executable, "train.py", *build_overrides("srun")]
+    process = slurm.run("srun", "--nodes=2", "--ntasks=2", *command, seconds=600)
+    assert process.returncode == 0, process.stderr
+
+    run_dir, reference = tmp_path / "job/micro", tmp_path / "srun/micro"
+    first, second = map(json.loads, (run_dir / "lineage.jsonl").read_text().splitlines())
+    assert (first["update"], second["update"]) == (0, 2)
+    for path in (run_dir, reference):
+        assert json.loads((path / "environment.json").read_text())["processes"] == 2
+    losses = [json.loads((path / "result.json").read_text())["loss"] for path in (run_dir, reference)]
+    # The checkpoint sums the ranks' partial gradients, which changes the order of the additions in that update.
+    assert losses[0] == pytest.approx(losses[1], rel=0, abs=1e-12)
+
+
+def test_only_rank_zero_requeues_and_any_failed_rank_ends_the_job(
+    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
+) -> None:
+    stages = [
+        make_stage("limit", 1, "rank_zero_saves_last", nodes=2, time="60", signal_seconds=600),
+        make_stage("fails", 2, "one_rank_fails", nodes=2),
+        make_stage("unplanned", 1, "hangs", nodes=2),
+    ]
+    make_folders(tmp_path, "unplanned")
+    SlotPaths(tmp_path, "unplanned", 0).plan.write_text('{"runs": []}')
+    cluster.submit(tmp_path, stages)
+    wait_until(lambda: all(rows(tmp_path, f"limit-rank{rank}", 0) for rank in (0, 1)))
+    slurm.run(
+        "scancel", "--signal=USR2", str(read_manifest(tmp_path)[0].job)
+    )  # the signal that precedes the time limit
+    cluster.wait(tmp_path, stages)
+
+    assert read_exits(slurm, tmp_path) == ["COMPLETED|0:0"] * 2 + ["FAILED|1:0"] * 2
+    assert states(cluster, tmp_path, stages) == {
+        "limit": ["succeeded"],
+        "fails": ["failed"] * 2,
+        "unplanned": ["skipped"],
+    }
+    assert [status.starts for status in cluster.read_statuses(tmp_path, stages)] == [2, 1, 1, 1]
+    assert [len(rows(tmp_path, f"limit-rank{rank}", 0)) for rank in (0, 1)] == [2, 2]
+    log = SlotPaths(tmp_path, "fails", 1).log.read_text()
+    assert "rank 1 on " in log and "the disk is full" in log
