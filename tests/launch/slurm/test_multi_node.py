@@ -77,9 +77,7 @@ def test_only_rank_zero_requeues_and_any_failed_rank_ends_the_job(
     SlotPaths(tmp_path, "unplanned", 0).plan.write_text('{"runs": []}')
     cluster.submit(tmp_path, stages)
     wait_until(lambda: all(rows(tmp_path, f"limit-rank{rank}", 0) for rank in (0, 1)))
-    slurm.run(
-        "scancel", "--signal=USR2", str(read_manifest(tmp_path)[0].job)
-    )  # the signal that precedes the time limit
+    slurm.run("scancel", "--signal=USR2", str(read_manifest(tmp_path)[0].job))  # as before the time limit
     cluster.wait(tmp_path, stages)
 
     assert read_exits(slurm, tmp_path) == ["COMPLETED|0:0"] * 2 + ["FAILED|1:0"] * 2
