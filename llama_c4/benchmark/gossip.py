@@ -76,7 +76,7 @@ def _time_slowest_rank(ranks: Ranks, function: Callable[[], None]) -> float:
     return max(ranks.gather(time.perf_counter() - start))
 
 
-def _measure_rank(options: argparse.Namespace, rank: int, pipe: Connection | None = None) -> dict[str, Result]:
+def _measure_rank(options: argparse.Namespace, rank: int) -> dict[str, Result]:
     """Join the process group, throttle the link and time the candidates."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
     ranks = init_distributed()
@@ -103,6 +103,10 @@ def _measure_rank(options: argparse.Namespace, rank: int, pipe: Connection | Non
     return {name: {"status": "measured", "seconds": seconds, **link} for name, seconds in samples.items()}
 
 
+def _run_peer(options: argparse.Namespace, pipe: Connection) -> None:
+    _measure_rank(options, 1)
+
+
 def _measure_in_namespace(options_json: str, outer_namespace: str) -> None:
     """Start rank 1, run rank 0, and print the results as JSON."""
     if str(NAMESPACE_LINK.readlink()) == outer_namespace:
@@ -112,7 +116,7 @@ def _measure_in_namespace(options_json: str, outer_namespace: str) -> None:
     # Every port is free in a new namespace.
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="29500", GLOO_SOCKET_IFNAME="lo")
     os.environ.update(WORLD_SIZE=str(NUM_RANKS), LOCAL_WORLD_SIZE=str(NUM_RANKS))
-    peer = ChildProcess(partial(_measure_rank, options, 1))
+    peer = ChildProcess(partial(_run_peer, options))
     try:
         print(json.dumps(_measure_rank(options, 0)))
         peer.join()
@@ -123,7 +127,7 @@ def _measure_in_namespace(options_json: str, outer_namespace: str) -> None:
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
     options = build_benchmark_parser(
-        __doc__, model="tiny", context_length=128, micro_batch_size=32, threads=1, rounds=20, warmup=2
+        __doc__, model="tiny", context_length=128, micro_batch_size=32, threads=1, rounds=12, warmup=2
     ).parse_args(args)
     if missing := [tool for tool in ("unshare", "ip", "tc") if shutil.which(tool) is None]:
         raise SystemExit(f"{', '.join(missing)}: not found on PATH. Install util-linux and iproute2.")

@@ -17,7 +17,7 @@ Terms used below:
 * A *block* of data is one sequence of `model.context_length` targets.
 * The *cache* is the tokenized dataset on disk. The *fixed set* is a subset of it that a run trains on repeatedly.
 * A *virtual epoch* is the interval between two validations, not a pass over the data.
-* *Packed workers* are model replicas that simulate decentralized training in one process. They are unrelated to
+* *Packed workers* are model replicas for decentralized training, in one process or on ranks. They are unrelated to
   sequence packing.
 * A *matrix optimizer*, such as Muon, orthogonalizes the updates of the weight matrices. ANVIL, from modded-nanogpt, is
   NorMuon with a fast and a slow momentum buffer.
@@ -830,7 +830,7 @@ class OuterConfig:
 
 @frozen
 class PackedConfig:
-    """Simulated decentralized training: N workers in one process, each with its own optimizer, mixed by gossip."""
+    """Decentralized training: N workers with their own optimizers, mixed by gossip, in one process or across ranks."""
 
     name: Literal[
         "complete",

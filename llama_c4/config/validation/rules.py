@@ -4,8 +4,8 @@ Each function covers one subject and yields a message per violated rule. A messa
 depends on, with its value, and end with a fix. A setting that would have no effect is an error. The value `auto` is
 always accepted, because it resolves to a value that the other settings allow.
 
-The *fixed set* is the training subset that a run repeats if `data.fixed_tokens` is set. *Packed workers* simulate
-decentralized training in one process.
+The *fixed set* is the training subset that a run repeats if `data.fixed_tokens` is set. *Packed workers* are the
+model replicas of decentralized training.
 """
 
 from __future__ import annotations
