@@ -84,6 +84,9 @@ def run_command(request):
         os.dup2(os.open(name, os.O_RDWR), number)
     sys.argv = request["argv"]
     program, *args = sys.argv
+    if program == "function":
+        function, args = pickle.loads(bytes.fromhex(*args))
+        return function(*args)
     if program == "call":
         return call_function(*args)
     return train_main(args) if program == "train.py" else main(args)
@@ -160,6 +163,12 @@ class WarmStart:
         self._process.stdin.flush()
         self._started.append(Started(int(self._process.stdout.readline()), folder, args))
         return self._started[-1]
+
+    def start_function(
+        self, function: Callable[..., int], *args: Any, environment: Mapping[str, str], cwd: Path = ROOT
+    ) -> Started:
+        """Start a module-level function that returns an exit code."""
+        return self.start(["function", pickle.dumps((function, args)).hex()], cwd=cwd, environment=environment)
 
     def build_rank_variables(self, size: int) -> list[dict[str, str]]:
         """Build torchrun's variables for each rank, with a port that no other test can get."""

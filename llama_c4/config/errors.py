@@ -66,7 +66,11 @@ class DivergedError(TrainingError):
 
 
 class RankError(TrainingError):
-    """Another rank has failed, exited or stopped responding, or the ranks' weights differ."""
+    """Another rank has failed, or the ranks' weights differ."""
+
+
+class RankLostError(RankError):
+    """Another rank has exited or does not respond, so it cannot take part in a further run either."""
 
 
 class StoppedError(TrainingError):

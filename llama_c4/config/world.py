@@ -93,12 +93,12 @@ def assume_world_size(size: int) -> Iterator[None]:
         _assumed_size.reset(token)
 
 
-def find_process_conflict(runtime: RuntimeConfig) -> str | None:
-    """Return an error message if `runtime.processes` contradicts the launcher."""
+def check_processes(runtime: RuntimeConfig) -> Iterator[str]:
+    """Yield an error message if `runtime.processes` contradicts the launcher."""
     size = world_size(runtime)
     if runtime.processes in (1, size) or (not _assumed_size.get() and runtime.processes == read_rank_info().local_size):
-        return None
-    return (
+        return
+    yield (
         f"runtime.processes={runtime.processes}: the launcher already starts the ranks ({describe_world(runtime)}). "
         "Set runtime.processes=1."
     )

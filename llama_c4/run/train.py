@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -73,7 +73,7 @@ def run_training(
     if errors := [*check_data_parallel(config), *check_cuda_graph(config)]:
         raise ConfigError(*errors)
     run_dir, timeout_minutes = run_folder(config) if resume is None else resume, config.runtime.timeout_minutes
-    with ExitStack() as stack:
+    with suppress(Stopped), ExitStack() as stack:
         if stop is None:
             minutes = config.training.stop_after_minutes
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
@@ -96,11 +96,9 @@ def run_training(
             _open_inputs(config, run_dir, inputs, ranks, is_resumed=True)
         if ranks.size > 1:
             stop = DistributedStop(stop, ranks)
-        try:
-            with ranks.translate_errors():
-                return _build_and_train(config, inputs, run_dir, ranks, stop, standalone=standalone)
-        except Stopped:  # a stop signal arrived while a rank did not respond
-            return stop.exit_code or EXIT_STOPPED
+        with ranks.translate_errors():
+            return _build_and_train(config, inputs, run_dir, ranks, stop, standalone=standalone)
+    return EXIT_STOPPED  # a stop signal arrived before training, while a rank did not respond
 
 
 def _open_inputs(

@@ -128,12 +128,12 @@ def describe_trunk(config: RunConfig) -> Trunk | None:
             for key, value in select_settings(config, "observation").items()
             if key.startswith(("evaluation.", "logging.log_every")) and key not in _FINAL_EVALUATION_KEYS
         },
-        code={"llama_c4": _hash_package(), **get_digests(take_run_snapshots(config))},
+        code={"llama_c4": hash_package(), **get_digests(take_run_snapshots(config))},
     )
 
 
 @cache
-def _hash_package() -> str:
+def hash_package() -> str:
     """Hash the package's modules. The settings in conf/ are left out, because the recipe covers them."""
     return compute_source_sha256(include_conf=False)[:12]
 

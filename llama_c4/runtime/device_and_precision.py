@@ -1,6 +1,6 @@
 """Resolve the `runtime` settings and configure the process: ranks, device, precision, determinism and threads.
 
-In a run, only this module, `compile_cache`, `process_state`, `torchrun_env` and `config.world` read environment variables.
+In a run, only this module, `compile_cache`, `process_state`, `torchrun_env` and `config.world` read the environment.
 """
 
 from __future__ import annotations

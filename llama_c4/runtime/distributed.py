@@ -3,8 +3,8 @@
 All ranks run the same operations in the same order. Tensors use torch.distributed's default group. Control messages
 (flags and Python objects) use a separate gloo group, so that they can never be matched with a tensor collective.
 
-At an *agreement point* (`Ranks.agree`), one small all-reduce tells every rank whether to stop. Rank 0 does its own work,
-such as saving a checkpoint, just before it arrives there. The other ranks are already waiting, and execute the
+At an *agreement point* (`Ranks.agree`), one small all-reduce tells every rank whether to stop. Rank 0 does its own
+work, such as saving a checkpoint, just before it arrives there. The other ranks are already waiting, and execute the
 collectives that rank 0 requests for that work, so they need not know when a checkpoint is due or what it contains.
 """
 

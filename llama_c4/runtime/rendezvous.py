@@ -22,7 +22,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from llama_c4.config.errors import RankError
+from llama_c4.config.errors import RankLostError
 from llama_c4.config.world import LOOPBACK, RankInfo, read_master_address, uses_agent_store
 from llama_c4.runtime.torchrun_env import ERROR_DELAY_SECONDS, last_failure
 from llama_c4.runtime.watchdog import LONG_TIMEOUT_SECONDS, STOP_SILENCE_SECONDS, Failure, send_message
@@ -69,9 +69,9 @@ class _Deadline:
 
     def describe(self, absent: str) -> Failure:
         return Failure(
-            RankError.__name__,
-            f"{absent} did not join within {self._seconds:.0f} seconds. Check that every rank was started and can reach "
-            "rank 0, or raise runtime.timeout_minutes. For independent tasks, set RANK=0 WORLD_SIZE=1.",
+            RankLostError.__name__,
+            f"{absent} did not join within {self._seconds:.0f} seconds. Check that every rank was started and can "
+            "reach rank 0, or raise runtime.timeout_minutes. For independent tasks, set RANK=0 WORLD_SIZE=1.",
         )
 
 
@@ -88,7 +88,7 @@ def meet(
         is_stopped: Polled while waiting. It may raise an error to give up.
         error: An error that keeps this rank from training. All ranks then raise an error.
     Raises:
-        RankError: A rank did not arrive in time.
+        RankLostError: A rank did not arrive in time.
         UserError: A rank cannot train, or the launcher's variables are incomplete.
     """
     last_failure.clear()
@@ -178,7 +178,7 @@ def _join(
         if (reply := _receive(connection, deadline)) is not None:
             return store, {0: connection}, reply
         if not deadline.has_passed():
-            raise RankError(f"another process of this run ({absent}) has exited before training began.")
+            raise RankLostError(f"another process of this run ({absent}) has exited before training began.")
         absent = "some ranks"
     raise deadline.describe(absent).to_error()
 
@@ -227,7 +227,7 @@ def _open_store(*, is_rank_zero: bool) -> dist.Store:
         except dist.DistError as error:
             if not is_rank_zero:
                 raise
-            raise RankError(
+            raise RankLostError(
                 f"rank 0 cannot use {host}:{port} ({str(error).splitlines()[0]}). Set MASTER_ADDR to its host and "
                 "MASTER_PORT to a free port."
             ) from error

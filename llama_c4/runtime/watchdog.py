@@ -1,6 +1,6 @@
 """Detect failed, killed and frozen ranks, and tell all ranks why the run ends. Does not import torch.
 
-A thread on each rank exchanges heartbeats (JSON lines) with rank 0, over a connection of its own. The backends' timeouts
+A thread on each rank exchanges heartbeats (JSON lines) with rank 0, over its own connection. The backends' timeouts
 cannot do this: they name no rank, and cannot distinguish a frozen rank from one that compiles or writes a checkpoint.
 """
 
@@ -38,7 +38,14 @@ GRACE_SECONDS = 20.0
 """The time that a rank gets to leave a failed run, before its process is ended."""
 RESUME_HINT = "Run the same command to resume from the latest checkpoint, with any number of processes."
 _MAX_MESSAGE_LENGTH = 10_000
-_KINDS = (errors.DivergedError, errors.ConfigError, errors.DataError, errors.CheckpointError, Stopped)
+_KINDS = (
+    errors.DivergedError,
+    errors.ConfigError,
+    errors.DataError,
+    errors.CheckpointError,
+    errors.RankLostError,
+    Stopped,
+)
 """The errors that other ranks raise with the same type, because it decides the run's state and the exit code."""
 
 
@@ -194,7 +201,7 @@ class Watchdog:
                 peer.heartbeat = message
                 self._is_signalled |= message["is_signalled"]
         if not data and not peer.has_left.is_set():
-            self._lose(peer, errors.RankError, "has exited or is unreachable")
+            self._lose(peer, errors.RankLostError, "has exited or is unreachable")
         return bool(data)
 
     def _lose(self, peer: _Peer, kind: type[Exception], reason: str) -> None:
@@ -204,10 +211,11 @@ class Watchdog:
         peer.has_left.set()
 
     def _beat(self, interval: float) -> None:
-        heartbeat = {"progress": self.progress, "is_busy": self.long_work > 0, "location": self._locate()}
+        # Read in this order, because announced work counts as progress before it ends.
+        heartbeat = {"is_busy": self.long_work > 0, "progress": self.progress, "location": self._locate()}
         self._send(**heartbeat, is_signalled=self._is_signalled)
         timeout, setting = self._timeout_seconds, f"runtime.timeout_minutes={self._timeout_seconds / 60:g}"
-        kind = Stopped if self._is_signalled else errors.RankError
+        kind = Stopped if self._is_signalled else errors.RankLostError
         limit = min(timeout, STOP_SILENCE_SECONDS) if self._is_signalled else timeout
         for peer in self._peers:
             peer.silent_seconds += interval

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
+from llama_c4.runtime import device_and_precision
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
 from llama_c4.runtime.distributed import Ranks
@@ -116,6 +118,27 @@ def test_deterministic_workspace_is_set_before_anything_starts_cuda(
     ranks.size = ranks.local_size = processes
     with pytest.raises(Started, match=":4096:8"):
         build_runtime(config(deterministic=True, device="cuda"), ranks=ranks)
+
+
+@pytest.mark.parametrize(
+    ("num_visible", "uuids", "expected"), [(2, "ab", "cuda:1"), (1, "ab", "cuda:0"), (1, "aa", None)]
+)
+def test_rank_takes_a_gpu_of_its_own(
+    num_visible: int, uuids: str, expected: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `srun --gpus-per-task=1`, each rank sees one GPU, but not the same GPU."""
+    monkeypatch.setattr(device_and_precision, "resolve_device_type", torch.device)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_visible)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=uuids[1]))
+    ranks = Ranks()
+    ranks.rank, ranks.local_rank, ranks.size, ranks.hosts = 1, 1, 2, ["node", "node"]
+    monkeypatch.setattr(ranks, "gather", lambda uuid: [uuids[0], uuid])
+    if expected is None:
+        with pytest.raises(ConfigError, match="2 processes on node need one GPU each, but the GPU count is 1"):
+            device_and_precision._resolve_device("cuda", ranks)
+    else:
+        assert str(device_and_precision._resolve_device("cuda", ranks)) == expected
 
 
 def test_nondeterministic_operation_raises_in_deterministic_mode() -> None:

@@ -50,7 +50,7 @@ from llama_c4.config.validation.worker_rules import (
     check_worker_evaluation,
     check_worker_streams,
 )
-from llama_c4.config.world import describe_world, find_process_conflict, world_size
+from llama_c4.config.world import check_processes, describe_world, world_size
 
 MAX_NAME_BYTES = 200
 # Key → (controlling key, enabling value, example). A key applies only if its controlling key has the enabling value.
@@ -340,8 +340,7 @@ def check_cuda_graph(config: RunConfig) -> Iterator[str]:
 
 
 def check_data_parallel(config: RunConfig) -> Iterator[str]:
-    if conflict := find_process_conflict(config.runtime):
-        yield conflict
+    yield from check_processes(config.runtime)
     num_processes = world_size(config.runtime)
     if isinstance(config.topology, PackedConfig) and (workers := config.topology.num_workers) % num_processes:
         divisors = ", ".join(str(size) for size in range(1, workers + 1) if workers % size == 0)

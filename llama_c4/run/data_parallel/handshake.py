@@ -16,7 +16,7 @@ from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.run.code_changes import list_training_digests
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.run.trunk_rules import hash_package
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed import Ranks
 
@@ -38,13 +38,17 @@ def compare_settings(config: RunConfig, ranks: Ranks) -> None:
     values = select_settings(config, "recipe") | {
         key: value for key, value in other_settings.items() if key.startswith(SHARED_SETTINGS)
     }
-    values["the code of llama_c4"] = f"{__version__}-{compute_source_sha256(include_conf=False)[:12]}"
+    values["the code of llama_c4"] = f"{__version__}-{hash_package()}"
     values["the version of torch"] = str(torch.__version__)
     values |= {f"the code of {target}": digest[:12] for target, digest in list_training_digests([config]).items()}
     if isinstance(config.topology, PackedConfig) and config.topology.matrix_file is not None:
         path = Path(config.topology.matrix_file)
         values[f"the file {path}"] = hashlib.sha256(path.read_bytes()).hexdigest()[:12] if path.is_file() else None
-    _compare(ranks, values, "Start every rank with the same arguments, config files and code.")
+    _compare(
+        ranks,
+        values,
+        "Start every rank with the same arguments, config files and code, and restart Python after editing the code.",
+    )
 
 
 def compare_data(inputs: RunInputs, ranks: Ranks) -> None:

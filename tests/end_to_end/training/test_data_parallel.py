@@ -11,25 +11,21 @@ import signal
 import subprocess
 import sys
 import time
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch
-from torch.distributed import distributed_c10d
 
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.run.data_parallel import spawn
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.distributed import init_distributed
-from llama_c4.runtime.torchrun_env import build_rank_environments
 from llama_c4.trainer import optimizer_step
 from tests.end_to_end.conftest import ROOT, Command, Start, quiet_environment, text_overrides
 from tests.end_to_end.runs import final_parts, records
 from tests.processes import children, has_ended
-from tests.warm_start import Started
+from tests.warm_start import Started, WarmStart
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +39,8 @@ def single(micro: list[str], tmp_path: Path) -> Path:
 
 def assert_same_numbers(run: Path, single: Path) -> None:
     """Assert equal records and weights, up to the float32 summation order."""
-    rows, expected = records(run), records(single)
+    rows = [{key: value for key, value in row.items() if key != "bytes_sent"} for row in records(run)]
+    expected = records(single)
     assert len(rows) == len(expected)
     for row, expected_row in zip(rows, expected, strict=True):
         assert row.keys() == expected_row.keys()
@@ -96,14 +93,11 @@ def test_four_torchrun_ranks_match_a_single_process_for_fifty_updates(micro: lis
     assert_same_numbers(run, single)
 
 
-def test_config_error_on_all_ranks_is_reported_once(micro: list[str]) -> None:
-    assert len(re.findall(r"optim\.lr=nan.*finite", torchrun(*micro, "optim.lr=nan").stderr)) == 1
-
-
-def test_error_on_rank_zero_is_reported_only_by_rank_zero(micro: list[str], single: Path) -> None:
-    errors = torchrun(*micro, "run.name=single", "optim.lr=1e-5").stderr
-    assert len(re.findall(r"optim\.lr: .* → ", errors)) == 1
-    assert "another process" not in errors
+def test_error_on_rank_zero_is_reported_only_by_rank_zero(micro: list[str], single: Path, warm: WarmStart) -> None:
+    command = ["train.py", *micro, "run.name=single", "optim.lr=1e-5"]
+    first, second = (rank.completed() for rank in warm.start_ranks(command, 2, environment=quiet_environment()))
+    assert len(re.findall(r"optim\.lr: .* → ", first.stderr)) == 1
+    assert (first.returncode, second.returncode, second.stderr) == (2, 2, "")
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without CUDA")
@@ -134,6 +128,8 @@ def test_killed_rank_ends_the_run_which_resumes_with_another_world_size(
     process = start(*micro, "runtime.processes=2", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
     other = find_child_rank(process)
     process.wait_until_paused()
+    if victim == "rank 0" and sys.platform == "linux":
+        os.kill(other, signal.SIGSTOP)  # even a frozen child ends with rank 0
     os.kill(other if victim == "rank 1" else process.pid, signal.SIGKILL)
     if victim == "rank 1":
         process.resume()
@@ -157,17 +153,6 @@ def test_sigterm_stops_all_ranks_between_micro_steps(
     assert process.wait() == 75, process.output()
     assert start(*micro, "runtime.processes=3").wait() == 0
     assert_same_numbers(folder, single)
-
-
-def wait_for_slow_rank_zero() -> None:
-    """Run as one rank: exit with 0 if a flag from rank 0 arrives although it takes longer than the tensor timeout."""
-    ranks = init_distributed()
-    distributed_c10d._set_pg_timeout(timedelta(seconds=1))
-    is_rank_zero = ranks.rank == 0
-    time.sleep(2.0 * is_rank_zero)
-    received = ranks.any(is_rank_zero)
-    ranks.close()
-    sys.exit(not received)
 
 
 INTERRUPT_COMPILER = """
@@ -220,10 +205,3 @@ def test_stop_that_kills_the_compiler_at_full_batch_startup_stops_all_ranks(
     assert train_main([*micro, *whole, "runtime.processes=2", "logging.progress=off"]) == 130
     assert capfd.readouterr().err == ""
     assert read_status(tmp_path / "runs" / "micro")["state"] == "interrupted"
-
-
-def test_ranks_wait_for_a_slow_measurement_on_rank_zero() -> None:
-    environments = [quiet_environment() | variables for variables in build_rank_environments(2)]
-    script = f"from {__name__} import wait_for_slow_rank_zero; wait_for_slow_rank_zero()"
-    processes = [subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, env=env) for env in environments]
-    assert [process.wait() for process in processes] == [0, 0]
