@@ -27,7 +27,6 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
 from llama_c4.data.loading.rank_stream import RankStream
-from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.profiling.cli import build_benchmark_parser, print_report
@@ -51,9 +50,9 @@ Candidate = tuple[nn.Module, Callable[[], object]]
 
 
 class _MeanLoss(nn.Module):
-    def __init__(self, model: LanguageModel) -> None:
+    def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self.model = model
+        self.model: Any = model
 
     def forward(self, batch: Batch) -> Tensor:
         return self.model.loss_sum(batch.tokens, batch.targets) / batch.num_targets

@@ -20,10 +20,10 @@ from pathlib import Path
 
 import torch
 
-from llama_c4.api.preparation import prepare
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.schema import RunConfig
+from llama_c4.data.preparation.prepare import prepare
 from llama_c4.profiling.local_ranks import run_on_ranks
 from llama_c4.run.train import run_training
 
@@ -64,7 +64,9 @@ def compare_world_sizes(cases: Sequence[str], device: str, folder: Path) -> dict
         paths = f"data.cache_dir='{folder / 'cache'}'", f"run.output_dir='{folder / str(size)}'", f"run.name={case}"
         return compose_config([*SHARED_OVERRIDES, *CASES[case], f"runtime.device={device}", *paths])
 
-    prepare(compose(cases[0], 1))
+    config = compose(cases[0], 1)
+    vocab_size, context_length = config.model.vocab_size, config.model.context_length
+    prepare(config.data, vocab_size=vocab_size, context_length=context_length, train_tokens_needed=None, progress=False)
     for size in (1, 2):
         run_on_ranks(partial(_train, [compose(case, size) for case in cases]), size, forks=device == "cpu")
     differences = {}

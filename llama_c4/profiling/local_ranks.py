@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
@@ -26,11 +27,15 @@ def run_on_ranks(function: Callable[[], T], size: int, *, forks: bool = True) ->
         UserError: A rank raised this error. The other ranks are killed.
         TrainingError: A rank raised this error or exited.
     """
-    processes = [
-        ChildProcess(partial(_run_rank, function, variables), use_forkserver=forks)
-        for variables in build_rank_environments(size)
-    ]
-    with ThreadPoolExecutor(size) as pool:
+    with socket.socket() as reservation, ThreadPoolExecutor(size) as pool:
+        # Starting the ranks takes seconds. A bound socket keeps their port free, and still lets rank 0 listen on it.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        port = {"MASTER_PORT": str(reservation.getsockname()[1])}
+        processes = [
+            ChildProcess(partial(_run_rank, function, variables | port), use_forkserver=forks)
+            for variables in build_rank_environments(size)
+        ]
         try:
             results = [pool.submit(process.receive) for process in processes]
             for finished in as_completed(results):

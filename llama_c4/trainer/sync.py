@@ -51,7 +51,8 @@ class SyncEngine(SingleModelEngine):
     ) -> None:
         """Set up the engine, without communicating. See `SingleModelEngine` for the arguments."""
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
-        self._reducer = self.communication and GradientReducer(model, runtime.ranks, self.communication)
+        counter = self.communication
+        self._reducer = None if counter is None else GradientReducer(model, runtime.ranks, counter)
 
     @cached_property
     def _buffer_broadcast(self) -> BufferBroadcast:
