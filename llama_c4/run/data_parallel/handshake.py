@@ -47,7 +47,7 @@ def compare_settings(config: RunConfig, ranks: Ranks) -> None:
     _compare(
         ranks,
         values,
-        "Start every rank with the same arguments, config files and code, and restart Python after editing the code.",
+        "Give every rank the same arguments and files. After editing code, restart Python.",
     )
 
 

@@ -170,7 +170,7 @@ def test_a_run_trains_from_scratch_if_the_trunk_is_unusable(
     if damage == "replaced":
         shutil.copy(short / "final.pt", short / "trunk.pt")
     if damage == "edited":
-        monkeypatch.setattr(trunk_rules, "_hash_package", lambda: "edited")
+        monkeypatch.setattr(trunk_rules, "hash_package", lambda: "edited")
     long = train_run(micro_cache, short.parent, LONG)
     assert read_start(long) == (None, 0) and message in (long / "run.log").read_text()
     assert_same_run(long, scratch)

@@ -115,7 +115,7 @@ def read_loss(folder: Path) -> float:
         (
             (),
             ("optim.lr=0.03", "evaluation.batch_size=2"),
-            r"evaluation.batch_size is 8 .* optim.lr is 0.004 on rank 0 and 0.03 on rank 1",
+            r"batch_size is 8 .* optim.lr is 0.004 on rank 0 and 0.03 on rank 1",
         ),
         ((), ("data.cache_dir=/nonexistent/cache",), r"/nonexistent/cache.*\[rank 1 on "),
         (("optim.lr=nan",), (), r"optim\.lr=nan.*finite"),
@@ -136,7 +136,10 @@ def test_ranks_with_other_data_or_user_code_are_rejected(
     warm: WarmStart, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each node has its own working directory, with a corpus and a module of the same names."""
-    nodes, source = [tmp_path / "a", tmp_path / "b"], "class Decay:\n    def on_update_end(self, run):\n        {}\n"
+    nodes, source = (
+        [tmp_path / "a", tmp_path / "b"],
+        "class Decay:\n    def on_update_end(self, run):\n        run.log('size', {})\n",
+    )
     for node, num_words in zip(nodes, (40, 41), strict=True):
         node.mkdir()
         monkeypatch.chdir(node)
@@ -254,6 +257,7 @@ def test_two_torchrun_agents_restart_a_sweep_after_a_rank_is_killed(
     finally:
         for agent in agents:
             agent.terminate()
+    assert "job 0 failed" not in log.read_text()  # the surviving rank must not start the next job alone
     assert any("resuming from" in path.read_text() for path in (tmp_path / "runs").glob("*/run.log"))
     assert len(list((tmp_path / "runs").glob("*/result.json"))) == 2
 
