@@ -66,7 +66,8 @@ def assign_ranks(backend: str, resources: LaunchConfig, jobs: Sequence[PlannedJo
         logger.warning(f"{resources.describe_allocation()}: the GPUs stay idle, because runtime.device=cpu.")
     world_size = _count_ranks(resources)
     spawned = {job.config.runtime.processes for job in jobs}
-    if resources.num_tasks == 1 and (spawned == {world_size} or (world_size == 1 and not resources.num_gpus)):
+    is_one_task = resources.num_tasks == (resources.total_tasks or 1) == 1
+    if is_one_task and (spawned == {world_size} or (world_size == 1 and not resources.num_gpus)):
         return requested
     errors = [error for job in jobs for error in _check_job(job, resources, world_size)]
     if errors := [*dict.fromkeys(errors), *_check_srun(resources, world_size)]:

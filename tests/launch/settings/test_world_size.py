@@ -75,6 +75,7 @@ def test_a_job_that_spawns_its_ranks_stays_one_task_with_all_cores(settings):
         ({"gpus": 4, "tasks_per_node": 2}, [], "2 tasks per node for 4 GPUs"),
         ({"gpus_per_task": 2, "tasks_per_node": 2}, [], "Set hydra.launcher.gpus_per_task=1"),
         ({"gpus": 4, OPTIONS: {"ntasks": 2}}, [], "ntasks=2: .* needs 4 tasks"),
+        ({"gpus": 4, OPTIONS: {"ntasks": 2}}, ["runtime.processes=4"], "ntasks=2: .* needs 4 tasks"),
         ({"nodes": 2, OPTIONS: {"gpus": 3}}, [], "multiple of 2"),
         ({"nodes": 2, OPTIONS: {"gpus": 1}}, [], "multiple of 2"),
         ({"gpus": 2, "use_srun": False}, [], "use_srun=false: .* only srun"),
