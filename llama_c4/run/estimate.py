@@ -176,6 +176,8 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     precision = _assume_precision(config, device_type)
     measurements = list_measured_dynamics(config.dynamics)
     batch_sequences = max(1, config.training.batch_tokens // config.model.context_length)
+    if not isinstance(config.topology, PackedConfig) and config.trainer.name != "full_batch":
+        batch_sequences = -(-batch_sequences // world_size(config.runtime))  # a rank's share
     training_bytes = estimate_memory_bytes(
         config.model,
         micro_batch_size=min(batch_sequences, config.training.micro_batch_size),

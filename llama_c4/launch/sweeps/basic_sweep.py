@@ -6,9 +6,10 @@ import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from llama_c4.config.errors import TrainingError, UserError
+from llama_c4.config.errors import RankLostError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
+from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.hydra.job import HydraJob, describe_job, run_hydra_job
@@ -25,6 +26,7 @@ def run_basic_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None],
 
     Raises:
         SystemExit: A signal or a deadline stopped a job.
+        RankLostError: A process that torchrun or srun started has exited or does not respond.
     """
     failures = []
     for job, inputs in zip(jobs, run_inputs, strict=True):
@@ -46,6 +48,8 @@ def try_job(job: HydraJob, train: Callable[[], int]) -> tuple[int, str]:
     try:
         exit_code = run_hydra_job(job, train)
     except (UserError, TrainingError) as error:
+        if isinstance(error, RankLostError) and read_rank_info().size > 1:
+            raise  # every remaining job would wait for the lost rank
         return error.exit_code, str(error)
     except Exception as error:  # one job's crash must not cancel the others
         traceback.print_exc()

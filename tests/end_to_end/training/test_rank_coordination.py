@@ -206,6 +206,7 @@ def test_tasks_of_a_slurm_step_train_a_sweep_with_a_diverging_job(
         warm.start(command, cwd=ROOT, environment=quiet_environment() | step | {"SLURM_PROCID": rank}) for rank in "01"
     ]
     assert [task.wait() for task in tasks] == [1, 1], tasks[0].output()
+    assert ["1 of 3 jobs failed" in task.output()[1] for task in tasks] == [True, False]
     folders = [path.parent for path in (tmp_path / "runs").glob("*/status.json")]
     assert sorted(read_status(folder)["state"] for folder in folders) == ["diverged", "finished", "finished"]
     assert {read_json(folder / "environment.json")["processes"] for folder in folders} == {2}

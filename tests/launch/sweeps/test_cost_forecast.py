@@ -74,6 +74,16 @@ def test_throughputs_of_other_world_sizes_are_scaled_only_on_gpus_and_flagged() 
         assert (gpu_hours in format_forecast([forecast])) == (device == "cuda")
 
 
+@pytest.mark.slow
+def test_memory_counts_only_a_ranks_share_of_the_batch() -> None:
+    def forecast_memory(micro_batch_size: int) -> int:
+        runs = {"a": plan_sweep(["training.batch_tokens=32768", f"training.micro_batch_size={micro_batch_size}"])}
+        stages = [make_stage("a", 1, "note", nodes=2, tasks_per_node=4)]
+        return forecast_stages({"a": 1}, runs, user_rates={}, history={}, device="cuda", stages=stages)[0].memory_bytes
+
+    assert forecast_memory(32) == forecast_memory(4) > forecast_memory(2)
+
+
 def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> None:
     base = ["model=tiny", "data=markov", f"run.output_dir={tmp_path / 'a' / 'b'}"]
     write_run(compose_config([*base, "run.name=good"]), 3.0)
