@@ -2,7 +2,7 @@
 
 A training job has one rank per GPU or, without GPUs, one per task. Each rank is a task, so that SLURM's signals reach
 it. The exception is a single-node job whose runs set `runtime.processes`: it stays one task, which spawns the other
-ranks and shares its `cpus_per_task` with them.
+ranks and shares its `cpus_per_task` with them. Such runs may leave GPUs idle, as in a scaling study.
 """
 
 from __future__ import annotations
@@ -69,6 +69,12 @@ def assign_ranks(backend: str, resources: LaunchConfig, jobs: Sequence[PlannedJo
     is_one_task = resources.num_tasks == (resources.total_tasks or 1) == 1
     if is_one_task and (spawned == {world_size} or (world_size == 1 and not resources.num_gpus)):
         return requested
+    if is_one_task and jobs and all(map(_sets_processes, jobs)) and max(spawned) <= world_size:
+        logger.warning(
+            f"{resources.describe_allocation()}: a run with runtime.processes={min(spawned)} leaves some "
+            "of these GPUs idle. Remove runtime.processes to use all of them."
+        )
+        return requested
     errors = [error for job in jobs for error in _check_job(job, resources, world_size)]
     if errors := [*dict.fromkeys(errors), *_check_srun(resources, world_size)]:
         raise ConfigError(*errors)
@@ -123,13 +129,16 @@ def _count_ranks(resources: LaunchConfig) -> int:
     return world_size
 
 
+def _sets_processes(job: PlannedJob) -> bool:
+    return job.config.runtime.processes > 1 or any(text.lstrip("+") == "runtime.processes=1" for text in job.overrides)
+
+
 def _check_job(job: PlannedJob, resources: LaunchConfig, world_size: int) -> Iterator[str]:
     runtime = job.config.runtime
     if world_size == 1 and runtime.device == "cpu":  # the job spawns its ranks and ignores its one GPU
         return
     ranks = f"{resources.describe_allocation()} gives each run {format_count(world_size, 'rank')}"
-    is_set = runtime.processes > 1 or any(text.lstrip("+") == "runtime.processes=1" for text in job.overrides)
-    if is_set and runtime.processes != world_size:
+    if _sets_processes(job) and runtime.processes != world_size:
         yield f"runtime.processes={runtime.processes}: {ranks}. Remove runtime.processes, or change the allocation."
     elif runtime.processes != world_size:
         with assume_world_size(world_size):

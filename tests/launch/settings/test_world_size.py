@@ -65,12 +65,19 @@ def test_a_job_that_spawns_its_ranks_stays_one_task_with_all_cores(settings):
     assert resources.num_tasks == 1 and resources.cpus == settings.get("cpus")
 
 
+@pytest.mark.parametrize("processes", [1, 2])
+def test_fewer_processes_than_gpus_are_accepted_with_a_warning(processes, capsys):
+    resources = assign({"gpus": 4}, f"runtime.processes={processes}")
+    assert (resources.num_tasks, resources.num_gpus) == (1, 4)
+    assert f"runtime.processes={processes} leaves some of these GPUs idle" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "overrides", "message"),
     [
         ({"gpus": 1}, ["runtime.processes=4"], "runtime.processes=4: hydra.launcher.gpus=1 gives each run 1 rank"),
-        ({"gpus": 4}, ["runtime.processes=1"], "runtime.processes=1: hydra.launcher.gpus=4 gives each run 4 ranks"),
+        ({"nodes": 2, "gpus": 4}, ["runtime.processes=1"], "runtime.processes=1: .* gives each run 8 ranks"),
         ({"nodes": 2}, ["runtime.processes=4"], "nodes=2 gives each run 2 ranks"),
         ({"gpus": 4, "tasks_per_node": 2}, [], "2 tasks per node for 4 GPUs"),
         ({"gpus_per_task": 2, "tasks_per_node": 2}, [], "Set hydra.launcher.gpus_per_task=1"),
