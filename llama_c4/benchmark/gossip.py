@@ -90,16 +90,25 @@ def _measure_rank(options: argparse.Namespace, rank: int) -> dict[str, Result]:
         exchange.wait()
 
     timed = {name: partial(_time_slowest_rank, ranks, f) for name, f in {"send": send, **functions}.items()}
-    compute_seconds = median([timed["compute"]() for _ in range(options.warmup + CALIBRATION_ROUNDS)][options.warmup :])
-    # Both directions share the loopback device's queue.
-    bits_per_second = round(8 * NUM_RANKS * parameters.nbytes * HEADER_OVERHEAD / compute_seconds)
-    if ranks.is_rank_zero:
-        subprocess.run(
-            f"tc qdisc add dev lo root tbf rate {bits_per_second}bit burst 32kb limit 64mb".split(), check=True
-        )
+    time_compute, compute_seconds, rates = timed["compute"], list[float](), list[int]()
+
+    def compute_and_throttle() -> float:
+        """Time an update without communication, and match the link to it, because a shared machine's speed drifts."""
+        compute_seconds.append(time_compute())
+        # Both directions share the loopback device's queue.
+        bits = 8 * NUM_RANKS * parameters.nbytes * HEADER_OVERHEAD
+        rates.append(round(bits / median(compute_seconds[-CALIBRATION_ROUNDS:])))
+        if ranks.is_rank_zero:
+            command = f"tc qdisc replace dev lo root tbf rate {rates[-1]}bit burst 32kb limit 64mb"
+            subprocess.run(command.split(), check=True)
+        return compute_seconds[-1]
+
+    for _ in range(options.warmup + CALIBRATION_ROUNDS):
+        compute_and_throttle()
+    timed["compute"] = compute_and_throttle
     samples = run_interleaved_in_process(timed, rounds=options.rounds, warmup=options.warmup)
     ranks.close()
-    link = {"bits_per_second": bits_per_second, "message_bytes": parameters.nbytes}
+    link = {"bits_per_second": median(rates), "message_bytes": parameters.nbytes}
     return {name: {"status": "measured", "seconds": seconds, **link} for name, seconds in samples.items()}
 
 
