@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -11,15 +12,18 @@ from omegaconf import DictConfig
 from llama_c4.api.config import to_run_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.schema import RunConfig, TokenFilesConfig
-from llama_c4.data.cache import describe_cache
+from llama_c4.config.world import read_rank_info
+from llama_c4.data.cache import TokenCache, describe_cache, get_partial_path
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.cache_summary import summarize
 from llama_c4.data.fixed_set_files import FixedSetSpec, check_segments, make_fixed_set
 from llama_c4.data.loading.shuffle_order import count_required_tokens
+from llama_c4.data.preparation.partial_cache import CacheBusyError
 from llama_c4.data.preparation.prepare import prepare as prepare_cache
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_budget_parameters
 from llama_c4.run.data_checks import format_prepare_command
+from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.training_plan import build_plan
 
@@ -29,6 +33,8 @@ logger = get_logger(__name__)
 @restore_process_state()
 def prepare(config: RunConfig | DictConfig) -> Path:
     """Build a run's token cache, or check the existing cache, and return its folder.
+
+    All ranks of a distributed script may call it: one rank builds the cache, and the others wait for it.
 
     Raises:
         UserError: The corpus, the tokenizer or the existing cache cannot be used.
@@ -66,7 +72,8 @@ def run_preparation(
     plan = build_plan(
         config.training, num_parameters=num_budget_parameters(config.model), context_length=context_length
     )
-    cache = prepare_cache(
+    prepare_once = partial(
+        prepare_cache,
         config.data,
         vocab_size=config.model.vocab_size,
         context_length=context_length,
@@ -77,6 +84,7 @@ def run_preparation(
         accept_code_change=config.run.code_change == "accept",
         progress=config.logging.progress != "off",
     )
+    cache = _prepare_in_turn(prepare_once, Path(config.data.cache_dir))
     logger.info(describe_cache(cache))
     lines, warnings = summarize(cache, config.data)
     for line in lines:
@@ -98,3 +106,19 @@ def run_preparation(
         digest = make_fixed_set(fixed_set, cache, spec)
         logger.info(f"{fixed_set}: {spec.num_rows} rows of {spec.context_length} targets, digest {digest}")
     return 0
+
+
+def _prepare_in_turn(prepare_once: Callable[[], TokenCache], path: Path) -> TokenCache:
+    """Prepare a cache. One of several ranks waits for a busy cache, because its error would end all ranks.
+
+    The cache's lock selects the rank that builds it, so every node with a local disk gets a copy.
+    """
+    while True:
+        try:
+            return prepare_once()
+        except CacheBusyError:
+            if (info := read_rank_info()).size == 1:
+                raise
+        logger.info(f"{path}: rank {info.rank} is waiting for the process that prepares it")
+        while is_locked(get_partial_path(path) / LOCK_FILE):
+            time.sleep(0.2)

@@ -33,6 +33,10 @@ TEXT_CACHE_FOLDER = "text"
 """Subfolder for the intermediate tokenized corpus, which is the input of sequence packing."""
 
 
+class CacheBusyError(DataError):
+    """Another process is preparing the token cache."""
+
+
 class WorkingFolder:
     """The locked folder of one preparation, and its journal.
 
@@ -226,7 +230,7 @@ def claim_working_folder(cache_path: Path) -> Generator[WorkingFolder, None, Non
     try:
         lock = FolderLock(path)
     except FolderBusyError as busy:
-        raise DataError(
+        raise CacheBusyError(
             f"{path} is being prepared by {busy.holder}. Wait for it to finish, or choose another data.cache_dir."
         ) from None
     try:
