@@ -25,10 +25,12 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     plan, runtime = shared.plan, shared.runtime
     parameters, workers = num_parameters(config.model), num_workers(config.topology)
     worker_prefix = "" if workers is None else f"{format_count(workers, 'worker')} of "
+    ranks = runtime.ranks
+    world = f", on each of {ranks.size} ranks ({format_count(len(set(ranks.hosts)), 'host')})" if ranks.size > 1 else ""
     yield (
         f"{run_dir}: {worker_prefix}{parameters:,} parameters, {plan.total_targets:,} targets in "
         f"{format_count(plan.num_updates, 'update')} and {format_count(plan.num_epochs, 'epoch')}, on "
-        f"{runtime.device} in {runtime.precision} with {format_count(runtime.threads, 'thread')}"
+        f"{runtime.device} in {runtime.precision} with {format_count(runtime.threads, 'thread')}{world}"
     )
     yield from describe_budget(config)
     yield from runtime.notes
