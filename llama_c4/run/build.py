@@ -68,6 +68,7 @@ from llama_c4.topology.outer_step import MixingSchedule
 from llama_c4.trainer.cuda_graphs import GraphedFullBatchEngine, GraphedPackedEngine, GraphedSyncEngine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
+from llama_c4.trainer.model_state import broadcast_custom_model
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.packed_ranks import DistributedPackedEngine
 from llama_c4.trainer.sync import SyncEngine
@@ -296,12 +297,18 @@ def _load_initial_weights(config: RunConfig, model: torch.nn.Module, weights: Ma
 
 
 def build_engine(
-    config: RunConfig, runtime: Runtime, plan: TrainingPlan, *, weights: Mapping[str, torch.Tensor] | None = None
+    config: RunConfig,
+    runtime: Runtime,
+    plan: TrainingPlan,
+    *,
+    weights: Mapping[str, torch.Tensor] | None = None,
+    broadcasts: bool = False,
 ) -> Engine:
     """Build the model, optimizer and training engine in their initial state.
 
     Args:
         weights: The initial state dict of the model, or of every packed worker. None draws random weights.
+        broadcasts: Replace a custom model's tensors with rank 0's. All ranks must then call this function.
     Raises:
         CheckpointError: The weights do not fit the model.
         ConfigError: The topology, attention backend or optimizer kernel is not available.
@@ -311,6 +318,8 @@ def build_engine(
     model = build_run_model(config, runtime, initialize=weights is None)
     if weights is not None:  # before building the optimizer, which may copy them
         _load_initial_weights(config, model, weights)
+    if broadcasts:
+        broadcast_custom_model(model, runtime.ranks)
     optimizer = build_checked_optimizer(config, model, runtime, plan)
     grad_clip = require_scalar(config.optim.grad_clip)
     micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)

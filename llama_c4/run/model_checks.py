@@ -62,7 +62,15 @@ class _ModelCheck:
 
     def run(self) -> Iterator[str]:
         self._check_parameters()
+        num_collectives = self._runtime.ranks.count_collectives()
         self._check_passes()
+        if self._runtime.ranks.count_collectives() > num_collectives:
+            yield (
+                "it calls torch.distributed, but a rank without data skips the model, and the run then hangs or "
+                "crashes. Communicate only if self.training, and make the batch size, epoch length and budget "
+                "multiples of world size x training.micro_batch_size x model.context_length. Or communicate in "
+                "on_update_end of a callback with affects_training=true."
+            )
         yield from self._check_output()
         self._prepare_comparisons()
         yield from self._check_causality()

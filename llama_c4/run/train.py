@@ -150,7 +150,7 @@ def _build_and_train(
         stack.callback(stream.close)
         has_user_code = any(key.startswith(("model", "optim")) for key in target_keys)
         with scratch_job(hydra_job) if has_user_code else nullcontext():
-            engine = build_engine(config, runtime, plan, weights=weights)
+            engine = build_engine(config, runtime, plan, weights=weights, broadcasts=True)
             if ranks.size > 1 and isinstance(engine, SingleModelEngine):
                 compare_weights(engine.model, ranks)
             if start is not None:  # a trial, so that a state that does not fit leaves no run folder
@@ -169,7 +169,7 @@ def _build_and_train(
             del engine
             gc.collect()
             seed_global_generators(seed)
-            engine = build_engine(config, runtime, plan, weights=weights)
+            engine = build_engine(config, runtime, plan, weights=weights, broadcasts=True)
         share_engine(engine, ranks)
         setup.close()
         if folder is None:

@@ -143,6 +143,14 @@ class Ranks:
             with self.translate_errors():
                 dist.broadcast(flat[start : start + BROADCAST_CHUNK_BYTES], src=0, group=self._control_group)
 
+    def count_collectives(self) -> int:
+        """Return the number of collectives that the default group has started, or 0 if its backend does not count."""
+        if self.size > 1:
+            group: Any = dist.group.WORLD
+            with suppress(RuntimeError):
+                return int(group._get_sequence_number_for_group())
+        return 0
+
     # --- agreement points ---
 
     def agree(self, *, stop: bool = False) -> bool:

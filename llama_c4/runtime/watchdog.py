@@ -237,8 +237,10 @@ class Watchdog:
             self.fail(Failure(kind.__name__, f"{message}. If that work is only slow, raise the timeout. {RESUME_HINT}"))
 
     def _locate(self) -> str:
-        """Describe the line that the rank is executing."""
+        """Describe the line that the rank is executing, outside torch: a line in a collective does not identify it."""
         frame = sys._current_frames().get(self._watched_thread)
+        while frame is not None and str(frame.f_globals.get("__name__")).startswith("torch."):
+            frame = frame.f_back
         if frame is None:
             return "no function"
         return f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name}:{frame.f_lineno})"

@@ -36,8 +36,8 @@ class GradientReducer:
         self._state = _HookState(counter)
         self._is_reentrant: bool | None = None  # unknown until the first backward pass
         self._held: set[int] = set()  # ids of the parameters that had a gradient when the reduction began
-        # All ranks start from the same seed or checkpoint, so the initial broadcast is unnecessary. Searching for
-        # unused parameters also keeps DDP from rebuilding its buckets after the first update.
+        # All ranks already have the same weights, so the initial broadcast is unnecessary. Searching for unused
+        # parameters also keeps DDP from rebuilding its buckets after the first update.
         self._ddp = DistributedDataParallel(
             _LossModule([*self._bucketed, self._anchor]),
             init_sync=False,

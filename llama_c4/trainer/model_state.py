@@ -24,6 +24,22 @@ def seed_micro_batch(model: nn.Module, update: Update, index: int) -> AbstractCo
     return fork_global_generators(model.seed, "micro-batch", update.index, index, device=model.device)
 
 
+@torch.no_grad()
+def broadcast_custom_model(model: nn.Module, ranks: Ranks) -> None:
+    """Give all ranks the parameters and buffers of rank 0, as `DistributedDataParallel` does when it is constructed.
+
+    The seed does not control every initialization, such as one from `np.random.default_rng()`.
+    """
+    if ranks.size == 1 or not isinstance(model, CustomModel):
+        return
+    named_tensors = (*model.named_parameters(), *model.named_buffers())
+    tensors = {name: tensor.detach() for name, tensor in named_tensors if tensor.layout == torch.strided}
+    for name, source in ranks.broadcast_state(tensors).items():
+        # Equal tensors are skipped because some, such as expanded views, cannot be written to.
+        if not ranks.is_rank_zero and not torch.equal(tensors[name].cpu(), source):
+            tensors[name].copy_(source)
+
+
 class BufferBroadcast:
     """Gives all ranks the buffers and extra state of rank 0, as torch's `DistributedDataParallel` does for buffers.
 
