@@ -7,10 +7,12 @@ earlier job or of a restarted attempt in the same store do no harm. The connecti
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import secrets
 import socket
+import struct
 import threading
 import time
 from collections.abc import Callable
@@ -31,6 +33,8 @@ MIN_JOIN_SECONDS = 120.0
 """Ranks get at least this long to join, because importing torch from a network file system is slow."""
 _KEY = "llama_c4/rank_zero"
 _POLL_SECONDS = 0.02
+_SIOCGIFADDR = 0x8915
+"""Linux's ioctl request for the IPv4 address of a network interface."""
 
 _stores: dict[tuple[str, int], dist.Store] = {}
 """The latest store. It outlives its run, because another rank may look for the next run before rank 0 has left."""
@@ -45,12 +49,14 @@ class Meeting:
         connections: Rank → connection: to all other ranks on rank 0, and to rank 0 elsewhere.
         hosts: Each rank's host name.
         cores: For each rank, a value that is equal for ranks that may use the same cores.
+        address: The IP address at which the other machines reach this rank, or None if all ranks share a machine.
     """
 
     store: dist.Store
     connections: dict[int, socket.socket]
     hosts: list[str]
     cores: list[int]
+    address: str | None
 
 
 class _Deadline:
@@ -104,7 +110,46 @@ def meet(
     if reply["failure"] is not None:
         last_failure.record(connections, is_known_to_rank_zero=True)
         raise error or Failure(*reply["failure"]).to_error()
-    return Meeting(dist.PrefixStore(f"llama_c4/{reply['token']}", store), connections, reply["hosts"], reply["cores"])
+    address = reply["address"]  # rank 0's, which also holds for the ranks that reach it over loopback
+    if address is not None and info.rank and not _is_loopback(own_address := _read_ip(connections[0].getsockname())):
+        address = own_address
+    store = dist.PrefixStore(f"llama_c4/{reply['token']}", store)
+    return Meeting(store, connections, reply["hosts"], reply["cores"], address)
+
+
+def build_gloo_variables(address: str | None) -> dict[str, str]:
+    """Select the network interface with this IPv4 address if gloo would otherwise listen only on loopback.
+
+    gloo listens where the host name resolves to. Debian and Ubuntu map that name to 127.0.1.1 by default.
+    """
+    if address is None or os.environ.get("GLOO_SOCKET_IFNAME") or _has_external_host_name():
+        return {}
+    with socket.socket() as probe:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):  # the interface has no IPv4 address
+                request = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
+                if socket.inet_ntoa(request[20:24]) == address:
+                    return {"GLOO_SOCKET_IFNAME": name}
+    return {}
+
+
+def _has_external_host_name() -> bool:
+    """Check whether the host name's first usable address, which gloo takes, is not a loopback address."""
+    with suppress(OSError):
+        for family, _, _, _, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family) as probe:
+                probe.bind(address)
+                return not _is_loopback(_read_ip(address))
+    return False
+
+
+def _read_ip(socket_address: tuple[Any, ...]) -> str:
+    """Return the IP address without the port, and without the prefix that a dual-stack socket gives to IPv4."""
+    return str(socket_address[0]).removeprefix("::ffff:")
+
+
+def _is_loopback(address: str) -> bool:
+    return address.startswith("127.") or address == "::1"
 
 
 def _host(
@@ -113,20 +158,25 @@ def _host(
     """Accept the other ranks, and send all of them the same reply."""
     store, token, size, failure = _open_store(is_rank_zero=True), secrets.token_hex(16), hello["size"], hello["failure"]
     hellos, connections = [hello], list[socket.socket]()
+    address = None
     with _listen() as listener:
         store.set(_KEY, json.dumps([hello["host"], listener.getsockname()[1], token]))
         listener.settimeout(_POLL_SECONDS)
         while len(hellos) < size and not deadline.has_passed():
             try:
-                connection = cleanup.enter_context(listener.accept()[0])
+                connection, origin = listener.accept()
             except TimeoutError:
                 continue
+            cleanup.enter_context(connection)
+            own_address = _read_ip(connection.getsockname())
             peer = _receive(connection, _Deadline(STOP_SILENCE_SECONDS, bool))
             if peer is None or peer.get("token") != token:
                 connection.close()
                 continue
             if failure := failure or peer["failure"] or _find_contradiction(peer, hellos):
                 deadline.shorten(ERROR_DELAY_SECONDS)
+            if _read_ip(origin) != own_address and not _is_loopback(own_address):  # the peer is on another machine
+                address = own_address
             hellos.append(peer)
             connections.append(connection)
     store.set(_KEY, "null")
@@ -134,7 +184,7 @@ def _host(
         failure = failure or deadline.describe(f"rank{'s' * (len(absent) > 1)} {', '.join(map(str, absent[:16]))}")
     by_rank = sorted(hellos, key=lambda peer: peer["rank"])
     reply = {"failure": failure, "token": token, "hosts": [peer["host"] for peer in by_rank]}
-    reply["cores"] = [peer["cores"] for peer in by_rank]
+    reply["cores"], reply["address"] = [peer["cores"] for peer in by_rank], address
     for connection in connections:
         send_message(connection, **reply)
     return store, {peer["rank"]: connection for peer, connection in zip(hellos[1:], connections, strict=True)}, reply
