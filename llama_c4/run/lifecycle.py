@@ -223,8 +223,9 @@ class Run:
 
     def close(self, exit_code: int) -> None:
         """Wait for pending checkpoint writes and close the logger."""
-        self.store.close()
-        self.logger.close(exit_code)
+        with self.ranks.long_work():  # or the watchdog would end the process soon after a rank's failure
+            self.store.close()
+            self.logger.close(exit_code)
 
     def _restore(self) -> None:
         """Load the latest checkpoint, if any, and send its state to the other ranks."""

@@ -82,7 +82,7 @@ class Ranks:
                 bucket = [t for t in tensors if t.dtype == dtype]
                 flat = torch.cat([t.reshape(-1) for t in bucket])
                 # A group that the caller has initialized may have no backend for the CPU.
-                is_supported = flat.is_cuda or dist.get_backend() != "nccl"
+                is_supported = flat.is_cuda or "cpu:" in dist.get_backend_config()
                 dist.all_reduce(flat, group=None if is_supported else self._control_group)
                 for tensor, chunk in zip(bucket, flat.split([t.numel() for t in bucket]), strict=True):
                     tensor.copy_(chunk.view_as(tensor))

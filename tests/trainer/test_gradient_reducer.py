@@ -365,9 +365,12 @@ def test_all_reduce_starts_before_backward_reaches_the_first_layer(worlds: World
 
 
 def run_compiled(ranks: Ranks, config: Any) -> str:
-    compile_function = torch.compile  # Inductor would add a minute, and gets the same graphs
+    def compile_without_inductor(function: Any, compile_function: Any = torch.compile, **options: Any) -> Any:
+        """Inductor would add a minute, and gets the same graphs."""
+        return compile_function(function, backend="aot_eager", dynamic=False, fullgraph=options["fullgraph"])
+
     with (
-        patch.object(torch, "compile", lambda f, mode, **options: compile_function(f, backend="aot_eager", **options)),
+        patch.object(torch, "compile", compile_without_inductor),
         patch.object(dist, "_DEFAULT_FIRST_BUCKET_BYTES", 1000),  # the compiler requires at most the bucket size
     ):
         return list_events(ranks, config, "layers.0.attention.wq.weight", compile_mode="default")

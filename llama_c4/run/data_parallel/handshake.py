@@ -38,6 +38,7 @@ def compare_settings(config: RunConfig, ranks: Ranks) -> None:
     values = select_settings(config, "recipe") | {
         key: value for key, value in other_settings.items() if key.startswith(SHARED_SETTINGS)
     }
+    values["the list of callbacks"] = sorted(config.callbacks)  # even observers add agreement points
     values["the code of llama_c4"] = f"{__version__}-{hash_package()}"
     values["the version of torch"] = str(torch.__version__)
     values |= {f"the code of {target}": digest[:12] for target, digest in list_training_digests([config]).items()}
