@@ -24,7 +24,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError, RankError
 from llama_c4.config.world import build_owner_variables, has_own_threads, read_rank_info
-from llama_c4.runtime.rendezvous import Meeting, meet
+from llama_c4.runtime.rendezvous import Meeting, build_gloo_variables, meet
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop, Stopped
 from llama_c4.runtime.torchrun_env import last_failure, override_environment
 from llama_c4.runtime.watchdog import GRACE_SECONDS, LONG_TIMEOUT_SECONDS, RESUME_HINT, Failure, Watchdog
@@ -36,6 +36,7 @@ BROADCAST_CHUNK_BYTES = 1 << 28
 _CAUSE_SECONDS = 5.0
 """The time to wait for the watchdog to learn why a connection has closed."""
 _BACKEND_ERROR = re.compile(r"gloo|nccl|pair closure|connection (closed|reset)", re.IGNORECASE)
+_INTERFACE_HINT = "On every node, set GLOO_SOCKET_IFNAME to a network interface that the other nodes can reach."
 _UNUSED_TAG = 2**31 - 1
 
 
@@ -253,7 +254,8 @@ class Ranks:
             if (failure := self._watchdog.wait_for_failure(_CAUSE_SECONDS)) is not None:
                 raise self._adopt(failure) from None
             reason = str(error).strip().partition("\n")[0].split(". This is")[0]
-            raise RankError(f"communication between the ranks has failed ({reason}). {RESUME_HINT}") from error
+            hint = _INTERFACE_HINT if "connectFullMesh" in reason else RESUME_HINT
+            raise RankError(f"communication between the ranks has failed ({reason}). {hint}") from error
 
     def _adopt(self, failure: Failure) -> Exception:
         error = failure.to_error()
@@ -310,6 +312,7 @@ class Ranks:
 
         self._cleanup.callback(close)
         self._cleanup.enter_context(override_environment(build_owner_variables()))
+        self._cleanup.enter_context(override_environment(build_gloo_variables(meeting.address)))
         self._cleanup.enter_context(_during_compilation(lambda _: self._announce(1), lambda _: self._announce(-1)))
         with self.translate_errors():
             if is_own_group:
