@@ -36,7 +36,9 @@ _POLL_SECONDS = 0.02
 _SIOCGIFADDR = 0x8915
 """Linux's ioctl request for the IPv4 address of a network interface."""
 
-_stores: dict[tuple[str, int], dist.Store] = {}
+_Address = tuple[str, int]
+
+_stores: dict[_Address, dist.Store] = {}
 """The latest store. It outlives its run, because another rank may look for the next run before rank 0 has left."""
 
 
@@ -104,7 +106,8 @@ def meet(
     hello["failure"] = None if error is None else Failure.from_error(error, info.rank)
     with ExitStack() as cleanup:
         last_failure.is_shared = True  # if the rendezvous fails, there is no point in another
-        store, connections, reply = (_join if info.rank else _host)(hello, deadline, cleanup)
+        master = None if dist.is_initialized() else read_master_address()  # only once, because it may query SLURM
+        store, connections, reply = (_join if info.rank else _host)(master, hello, deadline, cleanup)
         last_failure.clear()
         cleanup.pop_all()
     if reply["failure"] is not None:
@@ -153,13 +156,14 @@ def _is_loopback(address: str) -> bool:
 
 
 def _host(
-    hello: dict[str, Any], deadline: _Deadline, cleanup: ExitStack
+    master: _Address | None, hello: dict[str, Any], deadline: _Deadline, cleanup: ExitStack
 ) -> tuple[dist.Store, dict[int, socket.socket], dict[str, Any]]:
     """Accept the other ranks, and send all of them the same reply."""
-    store, token, size, failure = _open_store(is_rank_zero=True), secrets.token_hex(16), hello["size"], hello["failure"]
+    store, token = _open_store(master, is_rank_zero=True), secrets.token_hex(16)
+    size, failure = hello["size"], hello["failure"]
     hellos, connections = [hello], list[socket.socket]()
     address = None
-    with _listen() as listener:
+    with _listen(master) as listener:
         store.set(_KEY, json.dumps([hello["host"], listener.getsockname()[1], token]))
         listener.settimeout(_POLL_SECONDS)
         while len(hellos) < size and not deadline.has_passed():
@@ -190,8 +194,8 @@ def _host(
     return store, {peer["rank"]: connection for peer, connection in zip(hellos[1:], connections, strict=True)}, reply
 
 
-def _listen() -> socket.socket:
-    if not dist.is_initialized() and read_master_address()[0] == LOOPBACK:
+def _listen(master: _Address | None) -> socket.socket:
+    if master is not None and master[0] == LOOPBACK:
         return socket.create_server((LOOPBACK, 0), backlog=socket.SOMAXCONN)
     has_ipv6 = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
@@ -208,10 +212,9 @@ def _find_contradiction(peer: dict[str, Any], hellos: list[dict[str, Any]]) -> F
 
 
 def _join(
-    hello: dict[str, Any], deadline: _Deadline, cleanup: ExitStack
+    master: _Address | None, hello: dict[str, Any], deadline: _Deadline, cleanup: ExitStack
 ) -> tuple[dist.Store, dict[int, socket.socket], dict[str, Any]]:
     """Connect to rank 0, and wait for its reply."""
-    master = None if dist.is_initialized() else read_master_address()
     absent = "rank 0" if master is None else f"rank 0 ({master[0]}:{master[1]})"
     while not deadline.has_passed():
         try:
@@ -233,10 +236,10 @@ def _join(
     raise deadline.describe(absent).to_error()
 
 
-def _find_rank_zero(master: tuple[str, int] | None) -> tuple[dist.Store, str, int, str] | None:
+def _find_rank_zero(master: _Address | None) -> tuple[dist.Store, str, int, str] | None:
     if master is not None and master not in _stores:
         socket.create_connection(master, STOP_SILENCE_SECONDS).close()  # torch would log every failed attempt
-    store = _open_store(is_rank_zero=False)
+    store = _open_store(master, is_rank_zero=False)
     if not store.check([_KEY]) or (published := json.loads(store.get(_KEY))) is None:
         return None
     host, port, token = published
@@ -262,11 +265,11 @@ def _call_before(deadline: _Deadline, function: Callable[[], Any]) -> Any:
     return future.result() if future.done() else None
 
 
-def _open_store(*, is_rank_zero: bool) -> dist.Store:
-    """Return the store of the caller's process group, of torchrun's agent, or the one that rank 0 hosts."""
-    if dist.is_initialized():
+def _open_store(address: _Address | None, *, is_rank_zero: bool) -> dist.Store:
+    """Return the store of the caller's process group (without an address), of torchrun's agent, or of rank 0."""
+    if address is None:
         return dist.distributed_c10d._get_default_store()
-    host, port = address = read_master_address()
+    host, port = address
     if address not in _stores:
         _stores.clear()
         is_server = is_rank_zero and not uses_agent_store()

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import DEFAULT, patch
 
 import pytest
 import torch
@@ -21,10 +22,11 @@ import torch.distributed as dist
 import llama_c4
 from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import DivergedError, RankLostError
-from llama_c4.runtime import distributed, watchdog
+from llama_c4.runtime import distributed, rendezvous, watchdog
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed import Ranks, init_distributed
 from tests.data.small_corpus import write_corpus
@@ -117,17 +119,23 @@ def read_loss(folder: Path) -> float:
             ("optim.lr=0.03", "evaluation.batch_size=2"),
             r"batch_size is 8 .* optim.lr is 0.004 on rank 0 and 0.03 on rank 1",
         ),
+        (
+            (),
+            (f"callbacks.test={{_target_:{__name__}.Saboteur,what:raise}}",),
+            r"the list of callbacks is \[\] on rank 0 and \[.*test.*\] on rank 1",
+        ),
         ((), ("data.cache_dir=/nonexistent/cache",), r"/nonexistent/cache.*\[rank 1 on "),
         (("optim.lr=nan",), (), r"optim\.lr=nan.*finite"),
         (("runtime.processes=3",), (), r"runtime.processes=3: the launcher .*WORLD_SIZE=2"),
     ],
-    ids=["other settings", "no cache on one node", "invalid on all ranks", "contradiction"],
+    ids=["other settings", "an observer on one rank", "no cache on one node", "invalid on all ranks", "contradiction"],
 )
 def test_error_at_the_start_ends_all_ranks_and_is_printed_once(
     everywhere: tuple[str, ...], on_rank_one: tuple[str, ...], expected: str, launch: Launch, tmp_path: Path
 ) -> None:
     first, second = launch(*everywhere, on_rank_one=on_rank_one)
-    assert (first.returncode, second.returncode, second.stderr) == (2, 2, ""), first.stderr
+    messages = [line for line in second.stderr.splitlines() if "[c10d]" not in line]  # torch warns without DNS
+    assert (first.returncode, second.returncode, messages) == (2, 2, []), first.stderr
     assert re.search(expected, first.stderr, re.DOTALL) and "Traceback" not in first.stderr
     assert not (tmp_path / "runs").exists()
 
@@ -170,6 +178,30 @@ def test_fault_of_one_rank_reaches_the_status_and_spares_the_checkpoints(
     assert first.returncode == 1 and second.returncode != 0 and expected in first.stderr, first.stderr
     assert read_status(folder)["state"] == "failed" and expected in read_status(folder)["message"]
     assert {torch.load(path)["parts"]["progress"]["update"] for path in list_checkpoints(folder)} == {2}
+
+
+def train_with_a_slow_last_write(overrides: list[str], marker: Path) -> int:
+    """Run as one rank. Waiting for the pending checkpoint takes longer than the watchdog's grace period."""
+    beat, beats = watchdog.Watchdog._beat, []
+
+    def close(store: CheckpointStore, close: Any = CheckpointStore.close) -> None:
+        grace_seconds, watchdog.GRACE_SECONDS, num_beats = watchdog.GRACE_SECONDS, 0.0, len(beats) + 2
+        while len(beats) < num_beats:
+            time.sleep(0.01)
+        watchdog.GRACE_SECONDS = grace_seconds
+        close(store)
+        marker.touch()
+
+    watchdog.Watchdog._beat, CheckpointStore.close = lambda dog, interval: beats.append(beat(dog, interval)), close
+    return train_main(overrides)
+
+
+def test_rank_zero_finishes_a_pending_checkpoint_after_another_rank_has_failed(
+    short: list[str], warm: WarmStart, tmp_path: Path
+) -> None:
+    overrides, marker = [*short, add_callback("Saboteur", ",what:raise")], tmp_path / "written"
+    first, second = start_on_two_ranks(warm, train_with_a_slow_last_write, overrides, marker)
+    assert first.wait() == 1 and second.wait() != 0 and marker.exists(), first.output()
 
 
 def test_run_resumes_and_is_skipped_without_a_shared_file_system(
@@ -231,6 +263,43 @@ def train_repeatedly(overrides: list[str], group_file: Path | None) -> int:
 @pytest.mark.parametrize("has_own_group", [False, True])
 def test_script_trains_several_runs(has_own_group: bool, short: list[str], warm: WarmStart, tmp_path: Path) -> None:
     assert_success(start_on_two_ranks(warm, train_repeatedly, short, tmp_path / "group" if has_own_group else None))
+
+
+def sum_in_a_group_without_a_cpu_backend(group_file: Path) -> int:
+    """Run as one rank. On a GPU, `init_process_group()` without a backend creates such a group."""
+    dist.init_process_group("cuda:gloo", init_method=f"file://{group_file}", rank=int(os.environ["RANK"]), world_size=2)
+    with init_distributed() as ranks:
+        counts = torch.tensor([1, ranks.rank])
+        ranks.all_reduce([counts])
+        ranks.agree()
+    assert counts.tolist() == [2, 1]
+    return 0
+
+
+def test_counts_are_summed_if_the_group_of_the_script_is_only_for_gpus(warm: WarmStart, tmp_path: Path) -> None:
+    assert_success(start_on_two_ranks(warm, sum_in_a_group_without_a_cpu_backend, tmp_path / "group"))
+
+
+def count_address_lookups(marker: Path) -> int:
+    """Run as one rank. Rank 0 begins the second run only after rank 1 has looked for it three times."""
+    with init_distributed() as ranks:
+        ranks.agree()
+    with (
+        patch.object(rendezvous, "read_master_address", wraps=rendezvous.read_master_address) as read_address,
+        patch.object(rendezvous, "_find_rank_zero", wraps=rendezvous._find_rank_zero) as find,
+    ):
+        find.side_effect = lambda master: (find.call_count > 3 and marker.touch()) or DEFAULT
+        while ranks.is_rank_zero and not marker.exists():
+            time.sleep(0.01)
+        with init_distributed() as ranks:
+            ranks.agree()
+    assert read_address.call_count == 1
+    return 0
+
+
+def test_waiting_rank_looks_up_the_address_once(warm: WarmStart, tmp_path: Path) -> None:
+    """Under srun, every lookup is a request to the cluster's controller."""
+    assert_success(start_on_two_ranks(warm, count_address_lookups, tmp_path / "waited"))
 
 
 def test_two_torchrun_agents_restart_a_sweep_after_a_rank_is_killed(
