@@ -105,8 +105,8 @@ def _measure_rank(options: argparse.Namespace, rank: int) -> dict[str, Result]:
 
     for _ in range(options.warmup + CALIBRATION_ROUNDS):
         compute_and_throttle()
-    timed["compute"] = compute_and_throttle
-    samples = run_interleaved_in_process(timed, rounds=options.rounds, warmup=options.warmup)
+    candidates: dict[str, Callable[[], float]] = {**timed, "compute": compute_and_throttle}
+    samples = run_interleaved_in_process(candidates, rounds=options.rounds, warmup=options.warmup)
     ranks.close()
     link = {"bits_per_second": median(rates), "message_bytes": parameters.nbytes}
     return {name: {"status": "measured", "seconds": seconds, **link} for name, seconds in samples.items()}
