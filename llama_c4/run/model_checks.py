@@ -10,6 +10,7 @@ import pickle
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -21,6 +22,7 @@ from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
 from llama_c4.model.custom import EXTRA_STATE, CustomModel
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators, make_generator
 from llama_c4.runtime.torch_modes import full_precision, preserve_buffers
@@ -65,18 +67,28 @@ class _ModelCheck:
         num_collectives = self._runtime.ranks.count_collectives()
         self._check_passes()
         if self._runtime.ranks.count_collectives() > num_collectives:
-            yield (
-                "it calls torch.distributed, but a rank without data skips the model, and the run then hangs or "
-                "crashes. Communicate only if self.training, and make the batch size, epoch length and budget "
-                "multiples of world size x training.micro_batch_size x model.context_length. Or communicate in "
-                "on_update_end of a callback with affects_training=true."
-            )
+            yield self._check_collectives()
         yield from self._check_output()
         self._prepare_comparisons()
         yield from self._check_causality()
         yield from self._check_evaluation_mode()
         yield from self._check_training_mode()
         self._check_second_derivatives()
+
+    def _check_collectives(self) -> str:
+        """Check that every rank runs a model that communicates in every micro-step, and return a warning."""
+        ranks, plan = self._runtime.ranks, build_run_plan(self._config)
+        rows = resolve_micro_batch_size(self._config, ranks)
+        step = rows * ranks.size
+        last_sizes = {(end - start) % plan.batch_blocks for start, end in pairwise((0, *plan.boundaries))}
+        problem = "it calls torch.distributed, but a rank without data skips the model"
+        if uneven := [size for size in (plan.batch_blocks, *sorted(last_sizes)) if 0 < size % step <= step - rows]:
+            raise ConfigError(
+                f"{self.subject}: {problem}, as in an update of {uneven[0] * plan.context_length} targets. Make the "
+                f"batch size, epoch length and budget multiples of {step * plan.context_length} targets, or "
+                "communicate in on_update_end of a callback with affects_training=true."
+            )
+        return f"{problem}. Communicate only if self.training and measure no dynamics, or the run may hang or crash."
 
     def _draw_tokens(self, *shape: int) -> Tensor:
         tokens = torch.randint(self._config.model.vocab_size, shape, generator=make_generator(0, "model check tokens"))

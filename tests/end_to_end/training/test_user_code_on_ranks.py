@@ -65,6 +65,18 @@ def test_ranks_start_from_the_model_of_rank_zero_and_warn_of_its_collectives(
     assert ("it calls torch.distributed" in (tmp_path / "run" / "run.log").read_text()) == communicates
 
 
+@pytest.mark.slow
+def test_model_that_communicates_is_rejected_if_a_rank_would_skip_it(warm: WarmStart, tmp_path: Path) -> None:
+    overrides = [*RUN, f"data.cache_dir={tmp_path / 'cache'}", f"run.output_dir={tmp_path}"]
+    overrides += ["training.total_tokens=48", "training.epoch_tokens=48"]
+    assert main(["prepare", *overrides]) == 0
+    overrides += [f"model._target_={__name__}.Unseeded", "model.communicates=true"]
+    ranks = warm.start_ranks(["train.py", *overrides], 2, environment=quiet_environment())
+    assert [rank.wait() for rank in ranks] == [2, 2], [rank.output() for rank in ranks]
+    assert "update of 16 targets" in ranks[0].output()[1] and "multiples of 32 targets" in ranks[0].output()[1]
+    assert not (tmp_path / "run").exists()
+
+
 def test_location_of_a_stalled_rank_is_the_caller_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     def build_frame(module: str, function: str, caller: Any) -> Any:
         code = SimpleNamespace(co_name=function, co_filename=f"/{module}.py")
