@@ -69,6 +69,7 @@ UNKNOWN_KEY_HINTS = {
     "epochs": _EPOCHS_HINT,
     "num_epochs": _EPOCHS_HINT,
     "max_epochs": _EPOCHS_HINT,
+    **dict.fromkeys(("H", "inner_steps"), "Use topology.local_steps, for example with topology=diloco."),
     "dropout": "The model has no dropout.",
     "name": "To name a run, use run.name.",
     "launcher": "To select a sweep's launcher, use -m hydra/launcher=submitit_slurm.",
