@@ -71,12 +71,14 @@ class FolderLock:
 
 
 def _acquire(path: Path) -> int:
-    deadline = time.monotonic() + _TIMEOUT_SECONDS
+    deadline, retries = time.monotonic() + _TIMEOUT_SECONDS, 3
     while True:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)  # the previous holder may have renamed the folder
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
+            if isinstance(error, FileNotFoundError) and (retries := retries - 1):  # renamed between mkdir and open
+                continue
             raise CheckpointError(_describe_lock_error(path, error)) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -5,6 +5,7 @@ Its journal (`progress.json`) lets an interrupted preparation resume.
 
 from __future__ import annotations
 
+import errno
 import json
 import shutil
 from collections.abc import Collection, Generator
@@ -155,8 +156,12 @@ class WorkingFolder:
         return sum((self.path / shard["file"]).exists() for shard in self._list_shards()) if self._journal else 0
 
     def discard(self) -> None:
-        """Remove the folder."""
-        shutil.rmtree(self.path)
+        """Remove the folder, unless a waiting process locks it as soon as the lock file is gone."""
+        try:
+            shutil.rmtree(self.path)
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
 
     def discard_if_empty(self) -> None:
         """Remove the folder unless it contains work to resume from."""

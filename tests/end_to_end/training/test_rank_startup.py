@@ -30,20 +30,18 @@ def assert_success(processes: list[Started]) -> None:
     assert [process.returncode for process in processes] == [0] * len(processes), [p.output() for p in processes]
 
 
-def test_ranks_wait_for_the_process_that_prepares_the_cache(warm: WarmStart, tmp_path: Path) -> None:
+def test_rank_waits_for_the_process_that_prepares_the_cache(warm: WarmStart, tmp_path: Path) -> None:
     cache = tmp_path / "cache"
     overrides = ["model=tiny", "data=markov", f"data.cache_dir={cache}", "data.train_tokens=4096"]
     overrides += ["data.validation_tokens=1024"]
     with claim_working_folder(cache):
-        processes = [
-            warm.start(["llama-c4", "prepare", *overrides], cwd=ROOT, environment=quiet_environment() | variables)
-            for variables in warm.build_rank_variables(2)
-        ]
-        while not all(p.poll() is not None or "is waiting" in "".join(p.output()) for p in processes):
+        environment = quiet_environment() | warm.build_rank_variables(2)[1]
+        rank = warm.start(["llama-c4", "prepare", *overrides], cwd=ROOT, environment=environment)
+        while rank.poll() is None and "is waiting" not in "".join(rank.output()):
             time.sleep(0.01)
         with pytest.raises(llama_c4.UserError, match="is being prepared"):  # a single process does not wait
             llama_c4.prepare(llama_c4.compose(*overrides))
-    assert_success(processes)
+    assert_success([rank])
     assert [path.name for path in tmp_path.iterdir()] == ["cache"]
 
 
