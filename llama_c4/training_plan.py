@@ -192,7 +192,7 @@ def build_plan(
     Args:
         num_parameters: The `num_budget_parameters` of one model, regardless of the number of workers.
         context_length: Tokens per sequence, T.
-        num_workers: Number of simulated decentralized workers. Every epoch's sequence count must be a multiple of it.
+        num_workers: Number of decentralized workers. Every epoch's sequence count must be a multiple of it.
 
     Raises:
         ConfigError: Budget, epoch length, batch size and number of workers are inconsistent.

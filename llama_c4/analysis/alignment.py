@@ -8,7 +8,7 @@ tokens. There are three kinds of directions:
     consensus   e_i = x_i - x̄, the deviation of worker i's weights from the workers' mean, with H evaluated at x̄
 
 For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.estimators.quadratic_forms`).
-Consensus errors exist only in simulated decentralized training, where each worker is a replica of the model.
+Consensus errors exist only in decentralized training, where each worker is a replica of the model.
 
 The computation is split into resumable work units (`Part`). Each unit is one pass over the epoch for a group of
 directions of one kind. It saves the number of finished sequences (`num_blocks`; the data loader calls a sequence a

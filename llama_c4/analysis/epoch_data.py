@@ -1,7 +1,7 @@
 """One epoch of data for an analysis: the first training epoch, or as many tokens that the run never trained on.
 
 An epoch is a fixed number of training tokens, not a pass over the corpus. Sequences (the data loader calls them blocks)
-and batches are formed as in training. In simulated decentralized training, N workers may share one data stream. Each
+and batches are formed as in training. In decentralized training, N workers may share one data stream. Each
 then takes every N-th sequence of an update, so one update yields N batches.
 
 Notation: N = number of workers that split each update, T = tokens per sequence.

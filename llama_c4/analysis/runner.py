@@ -69,7 +69,7 @@ def run_analysis(
         settings: The `analysis.*` settings.
         overrides: Overrides of runtime.*, data.cache_dir and dynamics.hessian.
         at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
-        worker: In simulated decentralized training, the index of the model replica to analyze. None selects the
+        worker: In decentralized training, the index of the model replica to analyze. None selects the
             workers' mean, or the only model of an ordinary run.
         trust_code: Build a custom model from the run folder's copy of its code; see `resolve_stored_model`.
 

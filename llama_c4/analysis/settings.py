@@ -59,7 +59,7 @@ class AnalysisConfig:
     random_samples: int = observation(gt=0)
     """Alignment: number of Rademacher (±1) directions, used as the baseline."""
     consensus: bool = observation()
-    """Alignment: in simulated decentralized training, also measure each worker's deviation from the workers' mean."""
+    """Alignment: in decentralized training, also measure each worker's deviation from the workers' mean."""
     directions_at_once: int = observation(gt=0)
     """Alignment: directions per pass over the epoch, each a model-sized vector. A pass is also the unit of work that is
     distributed over processes.

@@ -53,7 +53,7 @@ def build_threshold(
     Args:
         config: The run's config.
         model: Holds the checkpoint's weights.
-        optimizer_state: None for the mean of the workers in simulated decentralized training, which has no optimizer
+        optimizer_state: None for the mean of the workers in decentralized training, which has no optimizer
             state.
         update: Number of completed updates.
         worker: In such a run, the worker whose optimizer settings to use.

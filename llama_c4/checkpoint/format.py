@@ -60,7 +60,7 @@ class Checkpoint:
     """The contents of a checkpoint file.
 
     Attributes:
-        kind: `ordinary` for a single model, `packed` for the workers of simulated decentralized training.
+        kind: `ordinary` for a single model, `packed` for the workers of decentralized training.
         header: Identifies the run; see `header.CheckpointHeader`.
         progress: The training progress: the counters `update`, `micro_step` and `sequences`.
         files: File name → SHA-256 (hex) of the companion files in the same folder.
@@ -100,7 +100,7 @@ def write_checkpoint(
             the CPU, and views are copied so that their whole base storage is not saved.
         header: The metadata that identifies the run.
         progress: The counters `update`, `micro_step` and `sequences`.
-        kind: `ordinary` for a single model, `packed` for the workers of simulated decentralized training.
+        kind: `ordinary` for a single model, `packed` for the workers of decentralized training.
         files: File name → SHA-256 of the companion files in the same folder.
     Returns:
         The number of bytes written.

@@ -55,7 +55,7 @@ class CheckpointLoader:
             header: The header that this run writes, which a checkpoint's header must match.
             components: The components whose state is restored.
             log: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
-            kind: The expected checkpoint kind: `ordinary` (one model) or `packed` (simulated decentralized training).
+            kind: The expected checkpoint kind: `ordinary` (one model) or `packed` (decentralized training).
             cache_ancestors: Hashes of the smaller token caches that this run's token cache was extended from.
             extend: Allow resuming with a larger token budget.
             extension_rule: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.

@@ -71,8 +71,8 @@ class CheckpointStore:
             components: The components whose state is saved.
             weights: Returns the state dict of a single model, for epoch checkpoints.
             log: Reports warnings and renamed files.
-            kind: `ordinary` for a single model, `packed` for simulated decentralized training.
-            worker_weights: Returns each worker's state dict in simulated decentralized training, for epoch checkpoints.
+            kind: `ordinary` for a single model, `packed` for decentralized training.
+            worker_weights: Returns each worker's state dict in decentralized training, for epoch checkpoints.
             saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
                 counted as training time.
             clock: Returns the time in seconds, for the recovery timer.

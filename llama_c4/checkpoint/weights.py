@@ -1,7 +1,7 @@
 """Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file.
 
 An epoch checkpoint is a folder, `checkpoints/epoch-NNNN`; a checkpoint file is a single `.pt` file such as final.pt.
-Packed workers are the model replicas of simulated decentralized training.
+Packed workers are the model replicas of decentralized training.
 """
 
 from __future__ import annotations

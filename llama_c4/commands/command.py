@@ -219,7 +219,7 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
 
     Args:
         path: A run folder, a checkpoint or a Hub name.
-        worker: The index of one model replica of a simulated decentralized run, or None.
+        worker: The index of one model replica of a decentralized run, or None.
 
     Raises:
         CheckpointError: The checkpoint does not exist.

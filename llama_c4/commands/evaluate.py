@@ -123,7 +123,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         path: A run folder, checkpoint or safetensors file.
         overrides: Overrides of the keys in `EVALUATION_KEYS`.
         is_subset: Evaluate only the fixed validation subset that training uses after each epoch.
-        worker: The model replica to evaluate in a simulated decentralized run. None evaluates the same models as
+        worker: The model replica to evaluate in a decentralized run. None evaluates the same models as
             training did.
         trust_code: Build a custom model from the code in the run folder.
     """

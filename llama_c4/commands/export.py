@@ -91,7 +91,7 @@ def _export_weights(
         destination: The folder to create.
         file_format: `transformers` or `safetensors`. None selects `transformers` for a Llama, else `safetensors`.
         tokenizer: Require or omit the tokenizer. None includes it in the transformers format if it is available.
-        worker: The model replica to export from a simulated decentralized run. None exports the replicas' mean.
+        worker: The model replica to export from a decentralized run. None exports the replicas' mean.
         update: Reconstruct the weights after this optimizer step from a checkpoint and the saved weight changes. None
             exports the checkpoint's weights.
 

@@ -97,7 +97,7 @@ class Leaf:
 
     @property
     def is_per_worker(self) -> bool:
-        """True if the setting takes a single value or a list with one entry per simulated decentralized worker."""
+        """True if the setting takes a single value or a list with one entry per decentralized worker."""
         return not self.is_list and any(get_origin(t) is tuple for t in self.types)
 
     def coerce(self, value: Any) -> Any:

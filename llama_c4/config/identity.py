@@ -93,7 +93,7 @@ def build_run_label(config: RunConfig) -> str:
     """Build a readable run name from the recipe, such as `20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-1a2b3c4d`.
 
     The name ends in the first eight hex digits of the recipe identity, so different recipes get different names and
-    repeating a command finds the same run. Simulated decentralized runs also include their topology (`packed4` means
+    repeating a command finds the same run. Decentralized runs also include their topology (`packed4` means
     four workers), and the first and last entry of per-worker lists:
     `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. A Llama's options follow its size:
     `20m-kv1-untied-qknorm-adamw-…`. The name contains only letters, digits and `-._`.

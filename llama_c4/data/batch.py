@@ -30,7 +30,7 @@ class Batch:
 
 
 def split_among_workers(batch: Batch, num_workers: int) -> Batch:
-    """Split a batch among N simulated decentralized workers: worker i gets rows i, i + N, i + 2N, ….
+    """Split a batch among N decentralized workers: worker i gets rows i, i + N, i + 2N, ….
 
     Args:
         batch: Consecutive sequences of the stream, [N·B, T].

@@ -40,7 +40,7 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
     derivative is missing a term.
 
     Raises:
-        ValueError: The model holds several replicas (simulated decentralized training).
+        ValueError: The model holds several replicas (decentralized training).
         RuntimeError: The self-check failed. The original implementations are restored.
     """
     if model.num_workers is not None:

@@ -1,7 +1,7 @@
 """Accumulate the measurements of each update (optimizer step) over a logging window: the updates between two log
 records.
 
-The sums stay on the device until a record is due. In simulated decentralized training, each measurement has one value
+The sums stay on the device until a record is due. In decentralized training, each measurement has one value
 for each of the N workers (model replicas).
 """
 

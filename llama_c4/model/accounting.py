@@ -208,7 +208,7 @@ def estimate_memory_bytes(
     Args:
         device_type: "cpu" or "cuda". Determines the chunk size of the loss.
         compiled: True under torch.compile. Affects only the GPU estimate.
-        num_workers: Number of model replicas in simulated decentralized training, each with `micro_batch_size`
+        num_workers: Number of model replicas in decentralized training, each with `micro_batch_size`
             sequences. With several workers, evaluating their averaged model needs one more copy of the weights.
         batch_workers: True if all workers share a forward pass, so that their activations and output head gradients
             exist simultaneously.

@@ -292,7 +292,7 @@ def build_model(
 
     Args:
         seed: One seed for all workers, or one seed per worker.
-        num_workers: Number of model replicas for simulated decentralized training (see `worker_axis`), or None.
+        num_workers: Number of model replicas for decentralized training (see `worker_axis`), or None.
 
     Raises:
         ValueError: The number of seeds differs from the number of workers.

@@ -1,4 +1,4 @@
-"""The worker axis: N independent Llamas of the same shape in one model, for simulated decentralized training.
+"""The worker axis: N independent Llamas of the same shape in one model, for decentralized training.
 
 Every parameter gains a leading axis N, tokens are [N, B, T], and index i along that axis belongs to worker i. The state
 dict keeps its keys. The modules below also accept weights without the axis, as in `Arena.worker_models`.

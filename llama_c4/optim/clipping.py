@@ -1,6 +1,6 @@
 """Gradient clipping by global norm, folded into the optimizer step where possible.
 
-In simulated decentralized training, the gradients of N workers are the rows of one [N, D] matrix, and each row is
+In decentralized training, the gradients of N workers are the rows of one [N, D] matrix, and each row is
 clipped separately.
 """
 

@@ -31,7 +31,7 @@ from llama_c4.training_plan import TrainingPlan, Update
 
 Multiplier = Callable[[int], float]
 WorkerLrs = Callable[[float, Update], Sequence[float]]
-"""Maps (the run's learning rate, update) to the learning rate of each worker in simulated decentralized training."""
+"""Maps (the run's learning rate, update) to the learning rate of each worker in decentralized training."""
 
 
 def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:

@@ -1,4 +1,4 @@
-"""One local optimizer for each of N workers (model replicas) in simulated decentralized training.
+"""One local optimizer for each of N workers (model replicas) in decentralized training.
 
 Each optimizer updates one row of the arena, the workers' flat [N, D] parameter buffer. Adjacent tensors of one
 parameter group are treated as one flat parameter, so by default a step takes two tensor updates per worker, with and

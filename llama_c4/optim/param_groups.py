@@ -46,7 +46,7 @@ def build_param_groups(parameters: Sequence[ParameterInfo], *, weight_decay: flo
     """Split the parameters into a group with weight decay and one without, preserving their order.
 
     Parameters with two or more dimensions get weight decay. A tied tensor is a single parameter, so it decays once.
-    `ArenaLayout` applies the same rule to each worker in simulated decentralized training.
+    `ArenaLayout` applies the same rule to each worker in decentralized training.
     """
     return [
         Group(tuple(info for info in parameters if len(info.shape) >= 2), {"weight_decay": weight_decay}),

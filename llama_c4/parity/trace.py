@@ -89,7 +89,7 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
     Args:
-        config: A single model, or several workers in simulated decentralized training. Each worker gets different
+        config: A single model, or several workers in decentralized training. Each worker gets different
             tokens.
         worker: For a single model, the worker whose tokens to train on.
         build: Builds the training engine.

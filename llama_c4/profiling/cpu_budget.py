@@ -36,7 +36,7 @@ def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: in
     """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
 
     The reduced batch is a power-of-two number of sequences, so that all micro-batch sizes up to that number are
-    measured with the same batch. Simulated decentralized runs (`PackedConfig`) and full-batch runs keep their batch
+    measured with the same batch. Decentralized runs (`PackedConfig`) and full-batch runs keep their batch
     size, because it determines their micro-batches.
     """
     batch_tokens, context_length = config.training.batch_tokens, config.model.context_length

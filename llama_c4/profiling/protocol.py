@@ -39,7 +39,7 @@ class MeasuredRun:
 
     Attributes:
         config: The run's config.
-        is_sequential: In simulated decentralized training, run the workers one after another instead of batched.
+        is_sequential: In decentralized training, run the workers one after another instead of batched.
         profile: Folder for a profiler trace and an operator table of a few extra updates.
         use_cpu_budget: On a CPU, shrink the work to a few seconds per window; see `cpu_budget`.
         max_memory_fraction: Reject the run up front if its estimated memory exceeds this fraction of the device's.

@@ -209,7 +209,7 @@ def _describe_failure(run: RunSummary) -> str:
 
 
 def _describe_diverged_workers(run: RunSummary) -> str:
-    """Name the model replicas (workers) that diverged in a simulated decentralized run."""
+    """Name the model replicas (workers) that diverged in a decentralized run."""
     workers = ", ".join(map(str, run.diverged_workers))
     return (
         f"{formatting.escape_control_characters(run.name)}: diverged workers: {workers}; "

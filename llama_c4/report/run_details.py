@@ -84,7 +84,7 @@ def render_metric_cards(run: RunSummary) -> Markup:
         ("peak memory", formatting.format_memory(run.peak_memory_bytes), "during training"),
         ("time", format_duration(training_seconds), f"training; {format_duration(elapsed_seconds)} in total"),
     ]
-    if losses := run.worker_losses:  # one per model replica, in simulated decentralized training
+    if losses := run.worker_losses:  # one per model replica, in decentralized training
         loss_range = (
             f"packed; losses from {formatting.format_loss(min(losses))} to {formatting.format_loss(max(losses))}"
         )

@@ -6,7 +6,7 @@ llama_c4 releases, because settings are plain dotted keys and values that are no
 A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
 does not prevent reading the remaining data.
 
-In names, `targets` counts training tokens, and a worker is one model replica in simulated decentralized training. A
+In names, `targets` counts training tokens, and a worker is one model replica in decentralized training. A
 "published" run is a run in the dataset layout of `llama-c4 export`, or the run folder of another program.
 """
 

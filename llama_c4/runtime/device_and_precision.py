@@ -68,7 +68,7 @@ class Runtime:
     allocator: Literal["retain", "default"]  # `retain`: the C heap keeps freed pages
     mkl: Kernels  # the CPU matmul kernels that Intel MKL uses
     batch_workers: bool
-    """Run the model replicas of simulated decentralized training in batched matmuls instead of sequentially."""
+    """Run the model replicas of decentralized training in batched matmuls instead of sequentially."""
     ranks: Ranks = SINGLE_PROCESS
     """The data-parallel process group and this process's rank in it."""
     is_asynchronous: bool = False

@@ -88,7 +88,7 @@ class RandomMatching:
 
 
 def build_topology(config: PackedConfig) -> Topology:
-    """Build the topology of a simulated decentralized run from a validated config."""
+    """Build the topology of a decentralized run from a validated config."""
     return CyclicTopology(1, (NoMixing(),)) if config.num_workers == 1 else TOPOLOGIES[config.name](config)
 
 

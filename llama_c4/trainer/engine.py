@@ -1,7 +1,7 @@
 """Interfaces between the training loop, its engines and its callbacks.
 
 An engine implements one update (optimizer step) from micro-batches. A `Probe` is a callback between updates, and an
-`UpdateObserver` provides hooks within an update. Workers are the model replicas of simulated decentralized training.
+`UpdateObserver` provides hooks within an update. Workers are the model replicas of decentralized training.
 
 All built-in engines derive from `AccumulatingEngine`. Engines that train a single model also derive from
 `optimizer_step.SingleModelEngine`.

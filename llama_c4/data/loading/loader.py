@@ -4,7 +4,7 @@ The stream yields sequences, which the code calls `blocks`. There are no DataLoa
 through shared memory would cost more than assembling it: indexing into shards that are already in memory delivers
 hundreds of millions of tokens per second, far more than these models consume.
 
-In simulated decentralized training with N workers (model replicas), one `batch` call returns B sequences for each
+In decentralized training with N workers (model replicas), one `batch` call returns B sequences for each
 worker, N·B in total. Worker i gets sequences i, i + N, i + 2N, … of the entire stream, so the workers partition the
 stream.
 """

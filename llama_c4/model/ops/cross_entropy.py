@@ -13,7 +13,7 @@ It is computed in float32 (float64 for float64 models). Three implementations gi
 * *double_backward* has closed-form first and second derivatives, for Hessian-vector products (see
   `double_backward.cross_entropy`). It supports no worker axis, and falls back to *plain* for soft-capped logits.
 
-In simulated decentralized training, the inputs have a worker axis (hidden [N, ..., T, C], weight [N, V, C]), and the
+In decentralized training, the inputs have a worker axis (hidden [N, ..., T, C], weight [N, V, C]), and the
 result is one sum per worker, [N].
 
 Notation: N workers, T sequence length, C hidden size, V vocabulary size. A row is one token position.

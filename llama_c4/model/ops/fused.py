@@ -4,7 +4,7 @@ Element-wise operations are bound by memory bandwidth. These implementations rea
 and save fewer activations: a norm saves its input or its output, and SwiGLU saves only its input. Under
 `create_graph=True`, backward uses differentiable operations instead.
 
-Notation: N workers (in simulated decentralized training), C hidden size, F intermediate size.
+Notation: N workers (in decentralized training), C hidden size, F intermediate size.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ bfloat16. On CPUs without bfloat16 instructions, torch's fallback is 4 to 70 tim
 therefore emulates bfloat16 there: it rounds the inputs, multiplies them in float32 and rounds the result. The emulation
 does not round weight gradients, nor the logits and their gradient in the chunked loss.
 
-In simulated decentralized training, a weight has a leading worker axis, [N, m, n]. A batched matmul then applies
+In decentralized training, a weight has a leading worker axis, [N, m, n]. A batched matmul then applies
 worker i's matrix to x[i].
 
 Notation: N workers, n input features, m output features.

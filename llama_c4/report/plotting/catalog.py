@@ -1,6 +1,6 @@
 """Definitions of the standard figures of a report. `render.py` draws them.
 
-In labels, a target is a predicted token, and packed workers are the model replicas of simulated decentralized training.
+In labels, a target is a predicted token, and packed workers are the model replicas of decentralized training.
 """
 
 from __future__ import annotations
