@@ -107,6 +107,8 @@ def suggest_keys(key: str) -> str:
     candidates = [*leaves(), *group_choices()]
     name = key.rsplit(".", 1)[-1]
     same_name = [k for k in candidates if k.rsplit(".", 1)[-1] == name]
+    if key in ("lr", "momentum"):  # the optimizer's, although the outer optimizer has them too
+        return f"optim.{key}"
     keys_by_name = {k.rsplit(".", 1)[-1]: k for k in candidates}
     similar_name = [keys_by_name[e] for e in get_close_matches(name, keys_by_name, n=2, cutoff=0.75)]
     nearest = get_close_matches(key, same_name, n=1, cutoff=0.85)  # many keys may end in the same name

@@ -51,7 +51,7 @@ BROKEN: list[tuple[list[str], list[str]]] = [
     (["experiment=dmo"], ["experiment=dmo", "did you mean experiment=demo?"]),
     (["optim.typo=1"], ["optim.typo=1", "unknown setting"]),
     (["+optim.beta3=1"], ["optim.beta3=1", "did you mean optim.beta"]),
-    (["lr=1"], ["lr=1", "did you mean optim.lr or topology.outer.lr?"]),
+    (["lr=1"], ["lr=1", "did you mean optim.lr?"]),
     (["optim=speedrun", "optim.adam.value_embed.beta1=0"], ["did you mean optim.adam.value_embeds.beta1?"]),
     (["modle=50m"], ["modle=50m", "did you mean model?"]),
     (["optim.betas=[0.9,0.95]"], ["optim.betas=[0.9,0.95]", "optim.beta1 and optim.beta2"]),
