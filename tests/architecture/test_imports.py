@@ -103,6 +103,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "runtime/device_and_precision.py",
         "runtime/torch_import.py",
         "runtime/torchrun_env.py",
+        "runtime/rendezvous.py",  # respects the user's GLOO_SOCKET_IFNAME
         "config/world.py",
         "runtime/process_state.py",
         "data/tokenization/document_encoder.py",
