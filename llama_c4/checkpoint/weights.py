@@ -20,6 +20,7 @@ from llama_c4.checkpoint.paths import STATE_FILE, check_path_exists, list_checkp
 from llama_c4.checkpoint.run_folder import RESULT_FILE
 from llama_c4.config.errors import CheckpointError
 from llama_c4.model.arena import ArenaLayout
+from llama_c4.optim.packed_optimizer import select_moments
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,9 +182,8 @@ def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] 
     if worker is None:
         return None
     layout = ArenaLayout.from_json(checkpoint.parts["engine"]["layout"])
-    moments = {moment: layout.worker_views(storage, worker) for moment, storage in optimizer_state["storages"].items()}
     step = optimizer_state["counts"][worker]
-    parameters = {
-        name: {"step": step, **{m: tensors[name] for m, tensors in moments.items()}} for name in layout.slices
-    }
+    parameters = {name: {"step": step} for name in layout.slices}
+    for (moment, name), tensor in select_moments(optimizer_state["storages"], worker, layout.worker_views).items():
+        parameters[name][moment] = tensor
     return {"name": optimizer_state["name"], "rule": optimizer_state["rule"], "parameters": parameters if step else {}}

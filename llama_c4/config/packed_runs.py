@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedConfig, RunConfig
+from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig
 from llama_c4.config.validation.custom_rules import list_single_model_parts
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
@@ -21,15 +21,9 @@ from llama_c4.config.world import world_size
 
 PER_RUN_OPTIM_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
 """The `optim` settings that may differ between the runs of a pack, if the optimizer has them."""
-_PER_RUN_PREFIXES = (
-    "lr_schedule.",
-    "run.",
-    "logging.",
-    "runtime.seed",
-    "runtime.data_seed",
-    *(f"optim.{key}" for key in PER_RUN_OPTIM_KEYS),
-)
-"""Keys that may differ within a pack, because they affect only one run's updates or logging."""
+_PER_RUN_KEYS = ("runtime.seed", "runtime.data_seed", *(f"optim.{key}" for key in PER_RUN_OPTIM_KEYS))
+_PER_RUN_PREFIXES = ("lr_schedule.", "run.", "logging.")
+"""These sections and `_PER_RUN_KEYS` may differ within a pack: they affect only one run's updates or logging."""
 _SHARED_KEYS = ("logging.progress",)
 """Exceptions to `_PER_RUN_PREFIXES`: the runs of a pack share one console."""
 
@@ -39,11 +33,10 @@ def compute_pack_key(config: RunConfig) -> str | None:
 
     Such runs have the same model shape, batch size, data, token budget and hardware settings.
 
-    Return None if the run cannot share a process, because it already simulates several workers or uses a matrix
-    optimizer (such as Muon), a custom model or optimizer, callbacks, auxiliary losses, full-batch training,
-    `dynamics.*` measurements or data parallelism.
+    Return None if the run cannot share a process, because it already simulates several workers or uses a custom model or
+    optimizer, callbacks, auxiliary losses, full-batch training, `dynamics.*` measurements or data parallelism.
     """
-    is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
+    is_unpackable = isinstance(config.trainer, FullBatchConfig)
     # A worker derives a group's learning rate from its own, which therefore must not be 0.
     is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
     is_parallel = num_workers(config.topology) is not None or world_size(config.runtime) > 1
@@ -51,7 +44,9 @@ def compute_pack_key(config: RunConfig) -> str | None:
         return None
     settings = flatten_keys(dataclasses.asdict(cast("Any", config)))
     shared = {
-        key: value for key, value in settings.items() if key in _SHARED_KEYS or not key.startswith(_PER_RUN_PREFIXES)
+        key: value
+        for key, value in settings.items()
+        if key in _SHARED_KEYS or not (key in _PER_RUN_KEYS or key.startswith(_PER_RUN_PREFIXES))
     }
     return json.dumps(shared, sort_keys=True)
 

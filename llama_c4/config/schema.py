@@ -403,9 +403,9 @@ class EmbeddingAdamWConfig(NormsAdamWConfig):
 class _MatrixConfig(_OptimBase):
     """Settings shared by the matrix optimizers, which update the weight matrices of the layers."""
 
-    lr: NonNegativeFloat = recipe()
+    lr: PerWorkerNonNegative = recipe()
     """Peak learning rate of the weight matrices."""
-    weight_decay: NonNegativeFloat = recipe()
+    weight_decay: PerWorkerNonNegative = recipe()
     """Decoupled weight decay of the matrices, scaled by lr. NorMuon and ANVIL also scale it by the step size."""
     adjust_lr: Literal["original", "match_rms_adamw"] = recipe()
     """Learning-rate multiplier for a [rows, columns] matrix: sqrt(max(1, rows / columns)) for original, or 0.2
@@ -415,7 +415,7 @@ class _MatrixConfig(_OptimBase):
     """Additional learning-rate multiplier for the MLP down-projections."""
     orthogonalize_in: Literal["float32", "bfloat16"] = recipe()
     """Precision of the orthogonalization. With runtime.precision=float64, float32 here means float64."""
-    grad_clip: PositiveFloat | None = recipe()
+    grad_clip: PerWorkerClip = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
 
 
@@ -433,7 +433,7 @@ class MuonConfig(_WithAdamWConfig, _MatrixConfig):
 
     name: Literal["muon"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
-    momentum: Beta = recipe()
+    momentum: PerWorkerBeta = recipe()
     """Momentum coefficient."""
     ns_steps: int = recipe(gt=0, lt=100)
     """Number of Newton-Schulz iterations in the orthogonalization."""
@@ -447,7 +447,7 @@ class ScheduledMomentumConfig(_MatrixConfig):
     """Run length, in updates, that momentum_warmup_steps, momentum_cooldown_start, momentum_cooldown_steps and
     engage_step refer to. These four are rescaled to the actual length of the run. null uses them unchanged.
     """
-    momentum: Beta = recipe()
+    momentum: PerWorkerBeta = recipe()
     """Momentum coefficient between the momentum warm-up and cool-down."""
     momentum_start: Beta = recipe()
     """Momentum coefficient at the first update, and again after the cool-down."""
@@ -457,7 +457,7 @@ class ScheduledMomentumConfig(_MatrixConfig):
     """Zero-based update at which the momentum cool-down starts. null disables the cool-down."""
     momentum_cooldown_steps: int | None = recipe(gt=0)
     """Length of the linear momentum cool-down, in updates. null if there is no cool-down."""
-    beta2: Beta = recipe()
+    beta2: PerWorkerBeta = recipe()
     """Decay rate of the per-row or per-column second moment."""
 
 

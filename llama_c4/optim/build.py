@@ -194,7 +194,7 @@ def build_matrix_optimizer(
         groups,
         rule=build_rule(optim),
         adjust_lr=optim.adjust_lr,
-        lr=optim.lr,
+        lr=require_scalar(optim.lr),
         is_batched=kernel != "plain",
         adamw_kernel="fused" if kernel == "auto" else kernel,
     )

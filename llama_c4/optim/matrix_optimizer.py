@@ -89,6 +89,13 @@ class MatrixOptimizer(torch.optim.Optimizer):
             elif group["role"] != "matrix":
                 self._step_adamw(group)
 
+    def create_state(self, p: Tensor, group: Mapping[str, Any]) -> dict[str, Any]:
+        """Create the state of a parameter before its first step. Steps update the state's tensors in place."""
+        if group["role"] == "matrix":
+            return {"step": 0} | {key: p.new_zeros(shape) for key, shape in self._rule.shapes(p).items()}
+        step = torch.zeros((), dtype=torch.float32, device=p.device if group["fused"] else "cpu")
+        return {"step": step} | {key: torch.zeros_like(p) for key in MOMENT_KEYS}
+
     def _group_matrices(self) -> list[list[GroupedParameter]]:
         """Group the parameters that are orthogonalized together: same step, and same shape up to transposition.
 
@@ -100,8 +107,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
                 if p.grad is None:
                     continue
                 if not self.state[p]:
-                    shapes = self._rule.shapes(p)
-                    self.state[p] = {"step": 0} | {key: p.new_zeros(shape) for key, shape in shapes.items()}
+                    self.state[p] = self.create_state(p, group)
                 shape = transpose_if_tall(p, p).shape[-2:]
                 key = (shape, self.state[p]["step"], p.device, p.dtype) if self._is_batched else p
                 buckets.setdefault(key, []).append(GroupedParameter(p, group))
@@ -156,9 +162,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
         params = [p for p in group["params"] if p.grad is not None]
         for p in params:
             if not self.state[p]:
-                step_device = p.device if group["fused"] else torch.device("cpu")
-                step = torch.zeros((), dtype=torch.float32, device=step_device)
-                self.state[p] = {"step": step} | {key: torch.zeros_like(p) for key in MOMENT_KEYS}
+                self.state[p] = self.create_state(p, group)
         return params
 
     def _step_gated_adam(self, group: dict[str, Any]) -> None:

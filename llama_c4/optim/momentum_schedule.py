@@ -9,6 +9,7 @@ from typing import Any, cast
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import MatrixConfig, OptimConfig, ScheduledMomentumConfig
+from llama_c4.config.workers import require_scalar
 
 STEP_KEYS = ("momentum_warmup_steps", "momentum_cooldown_start", "momentum_cooldown_steps", "engage_step")
 
@@ -35,7 +36,7 @@ def compute_momentum(step: int, config: ScheduledMomentumConfig) -> float:
     cooldown = 0.0
     if config.momentum_cooldown_start is not None and config.momentum_cooldown_steps is not None:
         cooldown = min(max((step - config.momentum_cooldown_start) / config.momentum_cooldown_steps, 0.0), 1.0)
-    return config.momentum_start + (config.momentum - config.momentum_start) * min(warmup, 1 - cooldown)
+    return config.momentum_start + (require_scalar(config.momentum) - config.momentum_start) * min(warmup, 1 - cooldown)
 
 
 def check_scheduled_steps(optim: OptimConfig, *, num_updates: int) -> None:

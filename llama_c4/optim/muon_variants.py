@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.schema import AnvilConfig, MatrixConfig, MuonConfig, NorMuonConfig, SpeedrunOptimConfig
+from llama_c4.config.workers import require_scalar
 from llama_c4.optim.momentum_schedule import compute_momentum
 from llama_c4.optim.orthogonalization import (
     ANVIL_COEFFICIENTS,
@@ -91,7 +92,7 @@ class Muon(MatrixRule):
     scales_decay_by_step_size = False
 
     def __init__(self, config: MuonConfig) -> None:
-        self._momentum, self.matmul_dtype = config.momentum, config.orthogonalize_in
+        self._momentum, self.matmul_dtype = require_scalar(config.momentum), config.orthogonalize_in
         self.coefficients = (NEWTON_SCHULZ,) * config.ns_steps
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
@@ -132,7 +133,8 @@ class NorMuon(MatrixRule):
         return normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
 
     def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        return _unstack(normalize_by_second_moment(u, states, grads, dim=-2, beta=self._config.beta2), grads)
+        beta = require_scalar(self._config.beta2)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=-2, beta=beta), grads)
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return direction * x >= 0
@@ -168,8 +170,8 @@ class Anvil(MatrixRule):
         return normalize_frobenius(_stack(nesterov), margin=ANVIL_MARGINS[self.matmul_dtype], eps=1e-6)
 
     def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        dim = -2 if self._normalizes_longer_side else -1
-        return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=self._config.beta2), grads)
+        dim, beta = -2 if self._normalizes_longer_side else -1, require_scalar(self._config.beta2)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=beta), grads)
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return state["slow"] * x >= 0

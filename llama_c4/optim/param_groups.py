@@ -18,6 +18,7 @@ from llama_c4.config.schema import (
     NorMuonConfig,
     SpeedrunOptimConfig,
 )
+from llama_c4.config.workers import require_scalar
 from llama_c4.optim.group_selection import Group
 from llama_c4.optim.roles import ParameterInfo
 
@@ -74,7 +75,7 @@ def build_matrix_groups(
         )
     matrices = [info for info in parameters if info.role == "matrix" and info.name not in banks]
     down_projections = _find_down_projections(parameters)
-    shared = {"role": "matrix", "weight_decay": optim.weight_decay}
+    shared = {"role": "matrix", "weight_decay": require_scalar(optim.weight_decay)}
     groups = [
         Group(
             tuple(i for i in matrices if (i in down_projections, i.is_transposed) == (is_down, is_transposed)),

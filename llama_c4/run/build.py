@@ -369,7 +369,13 @@ def build_packed_engine(
     engine_class = GraphedPackedEngine if runtime.cuda_graph else PackedEngine
     return (DistributedPackedEngine if ranks.size > 1 else engine_class)(
         arena,
-        LocalOptimizers(config.optim, arena, kernel=runtime.optimizer_kernel, first_worker=workers.start),
+        LocalOptimizers(
+            config.optim,
+            arena,
+            kernel=runtime.optimizer_kernel,
+            first_worker=workers.start,
+            num_updates=plan.num_updates,
+        ),
         runtime,
         topology=topology,
         gamma=_build_gamma_schedule(

@@ -1,4 +1,4 @@
-"""Packed workers: element-wise optimizers match N independent runs, and other optimizers are rejected."""
+"""Packed workers: built-in optimizers match N independent runs, and custom optimizers are rejected."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from llama_c4.config.fields import find_leaf
 from llama_c4.data.batch import Batch
 from llama_c4.optim.packed_optimizer import INITIAL_STEP, MOMENT_KEYS
 from llama_c4.trainer.lanes import Lane
-from tests.optim.cases import NAMES, VARIANTS, optim_config
+from tests.optim.cases import BUILT_IN, NAMES, optim_config
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 
-PACKED = [name for name in NAMES if VARIANTS[name] in MOMENT_KEYS]
 LISTS: dict[str, tuple[Any, Any]] = {
     "lr": (0.01, 0.03), "beta1": (0.9, 0.5), "beta2": (0.98, 0.9), "momentum": (0.9, 0.3), "eps": (1e-8, 1e-6),
     "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1),
@@ -53,20 +52,20 @@ def assert_same_weights(actual: dict[str, torch.Tensor], engine: Any) -> None:
 def test_optimizer_supports_packing_or_is_rejected() -> None:
     assert set(INITIAL_STEP) == set(MOMENT_KEYS)
     for name in NAMES:
-        if name in PACKED:
+        if name in BUILT_IN:
             compose_config(["topology=packed4_awc", f"optim={name}"])
             continue
         with pytest.raises(ConfigError, match=rf"optim={name}\b"):
             compose_config(["topology=packed4_awc", f"optim={name}"])
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in PACKED])
-def test_per_worker_list_is_rejected_for_matrix_optimizers(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in BUILT_IN])
+def test_per_worker_list_is_rejected_for_custom_optimizers(name: str) -> None:
     with pytest.raises(ConfigError, match=r"optim\.lr=\[0\.1,0\.1,0\.1,0\.1\]"):
         compose_config(["topology=packed4_awc", f"optim={name}", "optim.lr=[0.1,0.1,0.1,0.1]"])
 
 
-@pytest.mark.parametrize("name", PACKED)
+@pytest.mark.parametrize("name", BUILT_IN)
 def test_identity_mixing_matches_independent_runs(name: str) -> None:
     lists, optim = per_worker_settings(name), optim_config(name)
     both = replace(optim, **lists)
@@ -79,7 +78,7 @@ def test_identity_mixing_matches_independent_runs(name: str) -> None:
         assert_same_weights(packed.worker_weights(lane), solo)
 
 
-@pytest.mark.parametrize("name", PACKED)
+@pytest.mark.parametrize("name", BUILT_IN)
 def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
     optim = optim_config(name)
     packed, other = (
@@ -97,7 +96,7 @@ def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
     assert torch.equal(packed.arena.parameters, other.arena.parameters)
 
 
-@pytest.mark.parametrize("name", PACKED)
+@pytest.mark.parametrize("name", BUILT_IN)
 def test_padding_stays_zero(name: str) -> None:
     engine = packed_engine(packed_llama(2), packed_config(num_workers=2), optim=optim_config(name))
     train(engine, range(3), 0.02)
@@ -105,7 +104,8 @@ def test_padding_stays_zero(name: str) -> None:
     used = torch.zeros(arena.layout.width, dtype=torch.bool)
     for columns in arena.layout.slices.values():
         used[columns.offset : columns.offset + columns.size] = True
-    for storage in (arena.parameters, *engine.optimizers.storages.values()):
+    flat_storages = [storage for key, storage in engine.optimizers.storages.items() if "/" not in key]
+    for storage in (arena.parameters, *flat_storages):
         assert not storage[:, ~used].any()
 
 

@@ -58,8 +58,8 @@ def check_param_groups(config: RunConfig) -> Iterator[str]:
             continue
         if group.class_path is not None:
             yield (
-                f"{key}._target_={group.class_path} needs whole tensors, but packed workers "
-                f"(topology.name={topology.name}) store their parameters flattened. Select topology=sync."
+                f"{key}._target_={group.class_path}: packed workers (topology.name={topology.name}) need one built-in "
+                f"optimizer for all groups. Select topology=sync, or remove {key}._target_."
             )
         if group.lr and 0 in broadcast_to_workers(optim.lr, 1):
             yield (

@@ -24,10 +24,10 @@ from llama_c4.config.schema import (
     C4FilesConfig,
     ConstantConfig,
     CustomModelConfig,
+    CustomOptimConfig,
     CustomScheduleConfig,
     DynamicsConfig,
     DynamicsName,
-    ElementwiseConfig,
     FilesConfig,
     FullBatchConfig,
     LlamaConfig,
@@ -357,11 +357,10 @@ def measures_micro_batches(trainer: TrainerConfig, dynamics: DynamicsConfig) -> 
 
 def check_matrix_optimizer(config: RunConfig) -> Iterator[str]:
     optim, topology = config.optim, config.topology
-    if not isinstance(optim, ElementwiseConfig) and isinstance(topology, PackedConfig):
+    if isinstance(optim, CustomOptimConfig) and isinstance(topology, PackedConfig):
         yield (
-            f"optim={optim.name} needs whole tensors, but packed workers (topology.name={topology.name}) store their "
-            "parameters flattened. Select topology=sync, or optim=adamw, accum_adamw, sgd, heavy_ball, nesterov or "
-            "sign."
+            f"optim={optim.name}: packed workers (topology.name={topology.name}) need a built-in optimizer, not the "
+            f"class {optim.class_path}. Select topology=sync, or a built-in optimizer such as optim=adamw or muon."
         )
     if not isinstance(optim, ScheduledMomentumConfig):
         return
