@@ -8,3 +8,4 @@ shuffle_documents: 100000
 shuffle_seed: 42
 max_skipped: 0.01
 longest_document: null
+padded_rows: false

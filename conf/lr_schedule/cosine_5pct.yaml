@@ -3,3 +3,4 @@ name: cosine
 warmup_steps: null
 warmup_fraction: 0.05
 min_lr_ratio: 0.1
+zero_based: false

@@ -13,3 +13,4 @@ head_dim: null
 tie_embeddings: true
 qk_norm: false
 rope_scaling: null
+scale_residual_init: true

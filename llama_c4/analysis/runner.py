@@ -170,6 +170,8 @@ def open_analysis(
     run = LoadedRun(stored, config, training_runtime, model)
     _check_settings(settings, run)
     cache, checkpoint = run.cache, run.state
+    if cache.train.padding_id is not None:
+        raise DataError(f"{cache.path}: analyze needs sequences without padding, but data.padded_rows=true.")
     run.take(worker)
     inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker, run.is_foreign)
 

@@ -70,7 +70,7 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     defaults = {
         key.removeprefix("model."): default
         for key, default in get_legacy_defaults().items()  # values from before each option existed, i.e. a plain Llama
-        if key.startswith("model.")
+        if key.startswith("model.") and key != "model.scale_residual_init"  # the initialization does not matter here
     }
     values = {name: getattr(config, name) for name in defaults if name.partition(".")[0] not in _EXPORTED_OPTIONS}
     unsupported = [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]

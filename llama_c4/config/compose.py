@@ -246,7 +246,7 @@ def list_cache_overrides(overrides: Sequence[str]) -> list[str]:
             return []
     request = read_overrides(overrides)
     settings = {**flatten_keys(tree["data"], "data."), "model.vocab_size": get_dotted(tree, "model.vocab_size")}
-    if tree["data"].get("longest_document") is not None:  # with sequence packing, the cache fixes the context length
+    if tree["data"].get("longest_document") or tree["data"].get("padded_rows"):  # rows fix the context length
         settings["model.context_length"] = get_dotted(tree, "model.context_length")
     choice = [] if "data" in request.choices else [f"data={settings['data.name']}"]
     return [

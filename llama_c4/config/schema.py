@@ -139,7 +139,7 @@ class LlamaConfig:
     norm_eps: float = recipe(gt=0)
     """Epsilon added to the mean square in RMSNorm."""
     init_std: float = recipe(gt=0)
-    """Standard deviation of the initial weights. Residual projections use init_std / sqrt(2 num_layers)."""
+    """Standard deviation of the initial weights; see also scale_residual_init."""
     document_end: int | None = recipe(ge=0, before=None)
     """Document masking: id of the token that ends a document (the cache's EOS token). Attention does not cross this
     token. null allows attention across documents."""
@@ -159,6 +159,8 @@ class LlamaConfig:
     """QK-norm: apply RMSNorm to each query and key head before RoPE, as in Qwen3."""
     rope_scaling: RopeScalingConfig | None = recipe(before=None, default=None)
     """RoPE scaling. null uses the frequencies of rope_theta unchanged."""
+    scale_residual_init: bool = recipe(before=True, default=True)
+    """Initialize the residual projections with init_std / sqrt(2 num_layers). false uses init_std for all matrices."""
 
 
 @frozen
@@ -541,6 +543,9 @@ class CosineConfig(_ScheduleBase):
     name: Literal["cosine"] = recipe()
     min_lr_ratio: float = recipe(ge=0, le=1)
     """Final learning rate, as a fraction of the peak."""
+    zero_based: bool = recipe(before=False, default=False)
+    """Evaluate the schedule at the start of each update instead of its end, as torch's LambdaLR does. A warm-up then
+    starts with a learning rate of 0."""
 
 
 @frozen
@@ -652,6 +657,9 @@ class _TextData(_DataBase):
     truncated and packed into non-overlapping sequences that each start with a document. null concatenates the documents
     into one stream, in which a sequence may start anywhere.
     """
+    padded_rows: bool = recipe(before=False, default=False)
+    """Give each training and validation document its own sequence: its first model.context_length tokens, EOS, and
+    padding that the loss ignores. Token budgets and batch sizes then include the padding."""
 
 
 @frozen

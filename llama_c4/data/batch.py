@@ -81,6 +81,13 @@ class BatchBuffer:
         self._targets[row, num_targets:] = IGNORE_INDEX
         self._num_targets -= self._tokens.shape[1] - num_targets
 
+    def pad_after(self, eos_id: int) -> None:
+        """Pad each row from its first EOS input on. The EOS is the row's last target."""
+        is_padding = self._tokens == eos_id  # a stored row is filled with EOS, which never occurs inside a document
+        self._tokens[is_padding] = 0
+        self._targets[is_padding] = IGNORE_INDEX
+        self._num_targets -= int(np.count_nonzero(is_padding))
+
     def to_batch(self) -> Batch:
         """Return the batch on its device. On CUDA, the copy is queued on the current stream."""
         if self._device.type == "cuda":

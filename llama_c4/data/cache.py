@@ -9,8 +9,8 @@ Manifest keys:
 
     format, version, dtype      `CACHE_FORMAT`, `CACHE_VERSION`, `uint16-le` or `uint32-le`
     identity                    SHA-256 of the rest of the manifest; see `compute_manifest_identity`
-    vocab_size, eos_id          V, the tokenizer's size if there is one; the token after each document (null for the
-                                synthetic source, `data=markov`)
+    vocab_size, eos_id          V, the smaller of the tokenizer's and the model's size; the token after each document
+                                (null for the synthetic source, `data=markov`)
     shard_tokens                tokens per full shard
     source                      `kind`, and the settings that identify the corpus
     tokenizer                   `origin` (file, train or a repository), `revision`, `fingerprint` (SHA-256 of the file),
@@ -21,6 +21,8 @@ Manifest keys:
     validation_complete         whether the cache has the entire validation split
     rows                        only with sequence packing: `context_length` (T, for rows of T + 1 tokens) and
                                 `longest_document` (the length in tokens to which documents are truncated)
+    padded_rows                 only with `data.padded_rows`: `context_length` (T). In both splits, each document is a
+                                row of T + 1 tokens that is filled with EOS, and each shard records its `targets`
     ancestors                   the caches that were extended to build this cache: `identity`, and `train_tokens`, the
                                 length of the shared training prefix
     splits                      `train` and `validation`, each with
@@ -121,14 +123,16 @@ class TokenSplit:
         name: `train` or `validation`.
         num_tokens: Total over all shards.
         num_documents: Documents that start or end in the shards; 0 for a synthetic source.
-        text_bytes: UTF-8 bytes of the documents; None if the source has no text or the split ends inside a document.
+        text_bytes: UTF-8 bytes of the documents; None if there is no text, or the split has only parts of documents.
         complete: Whether the split contains its entire source. A complete split can never be extended, so the loader
             may also use a partial last group of shards.
         shards: The files, in order.
         vocab_size: V. A larger id in a shard indicates corruption.
         dtype: The type of the tokens, on disk and in memory.
-        row_targets: With sequence packing, the context length T that the rows were packed for; each row is one
+        row_targets: With sequence packing or padded rows, the context length T of the rows; each row is one
             sequence. None for a continuous token stream, which can be cut into sequences of any length.
+        padding_id: With padded rows, the EOS: a row's targets after its first EOS are padding. Otherwise None.
+        num_targets: Targets in a pass over padded rows or a token stream, without padding.
     """
 
     def __init__(
@@ -141,6 +145,8 @@ class TokenSplit:
         text_bytes: int | None,
         complete: bool,
         row_targets: int | None = None,
+        padding_id: int | None = None,
+        num_targets: int | None = None,
     ) -> None:
         self.name = name
         self.shards = shards
@@ -154,6 +160,8 @@ class TokenSplit:
         for shard in shards:
             self._starts.append(self._starts[-1] + shard.num_tokens)
         self.num_tokens = self._starts[-1]
+        self.padding_id = padding_id
+        self.num_targets = self.num_tokens - 1 if num_targets is None else num_targets
 
     def num_blocks(self, context_length: int) -> int:
         """Count the full sequences of `context_length` + 1 tokens."""
@@ -298,6 +306,9 @@ def describe_cache(cache: TokenCache) -> str:
     """Format the path and token counts of a cache as one line."""
     train, validation = cache.train.num_tokens, cache.validation.num_tokens
     line = f"{cache.path}: {train:,} training and {validation:,} validation tokens"
+    if cache.train.padding_id is not None:
+        train, validation = cache.train.num_targets, cache.validation.num_targets
+        line += f" with padding ({train:,} and {validation:,} targets)"
     num_unknown = sum(count_unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
     return line + (
         f", {100 * num_unknown / (train + validation):.2g}% of them unknown to the tokenizer" if num_unknown else ""
@@ -354,14 +365,18 @@ def _format_missing_cache(path: Path, command: str | None) -> str:
 def _build_split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSplit:
     record = manifest["splits"][name]
     shards = tuple(Shard(path / _check_file_name(s["file"]), s["tokens"], s["sha256"]) for s in record["shards"])
+    is_padded = "padded_rows" in manifest
+    rows = manifest["padded_rows"] if is_padded else manifest.get("rows") if name == "train" else None
     split = TokenSplit(
         name,
         shards,
         vocab_size=manifest["vocab_size"],
         num_documents=record["documents"],
-        text_bytes=record["text_bytes"],
+        text_bytes=None if is_padded else record["text_bytes"],  # the record includes the truncated text
         complete=record["complete"],
-        row_targets=manifest["rows"]["context_length"] if name == "train" and "rows" in manifest else None,
+        row_targets=rows["context_length"] if rows else None,
+        padding_id=manifest["eos_id"] if is_padded else None,
+        num_targets=sum(shard["targets"] for shard in record["shards"]) if is_padded else None,
     )
     if split.num_tokens != record["tokens"] or any(s.num_tokens != manifest["shard_tokens"] for s in shards[:-1]):
         raise DataError(

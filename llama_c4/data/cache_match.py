@@ -139,8 +139,13 @@ def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> li
         cache.manifest,
         build_text_settings(data, source, vocab_size=remove_padding(vocab_size, cache, data)) | row_settings,
     )
-    differences += compare_tokenizer(cache.manifest, data, fetch=False)
+    differences += compare_padding(cache, data) + compare_tokenizer(cache.manifest, data, fetch=False)
     return differences + (_compare_moved_files(cache, data) if isinstance(data, C4FilesConfig | FilesConfig) else [])
+
+
+def compare_padding(cache: TokenCache, data: TextConfig) -> list[str]:
+    """List the difference between a cache and `data.padded_rows`, if any."""
+    return compare_settings({"padded_rows": "padded_rows" in cache.manifest}, {"padded_rows": data.padded_rows})
 
 
 def remove_padding(vocab_size: int, cache: TokenCache, data: TextConfig) -> int:

@@ -215,6 +215,8 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
 
 
 def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
+    if cache.train.padding_id is not None:
+        raise DataError(f"{cache.path}: a fixed set cannot hold padding. Prepare a cache with data.padded_rows=false.")
     available = cache.train.num_blocks(spec.context_length)
     if spec.num_rows > available:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"

@@ -53,6 +53,8 @@ class RemainingTimeEstimator:
         if self._first_sample is None:
             self._first_sample = num_tokens, elapsed
             self._rate = record["targets_per_second"]
+            if self._rate and "unpadded_targets" in record:  # the budget includes padding
+                self._rate *= num_tokens / record["unpadded_targets"]
         elif elapsed > self._first_sample[1]:
             self._rate = (num_tokens - self._first_sample[0]) / (elapsed - self._first_sample[1])
 

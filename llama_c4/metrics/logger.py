@@ -67,6 +67,7 @@ class RunLogger:
         self._last_training_seconds = 0.0
         self._last_elapsed_seconds = 0.0
         self._rows = 0
+        self._num_padding = 0
         self._phases: list[str] = []
         self._has_begun = False
 
@@ -120,7 +121,9 @@ class RunLogger:
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Add a finished update to the window, and write a training record if one is due."""
-        self._window.add(outcome, targets=update.targets)
+        num_targets = outcome.num_targets or update.targets
+        self._num_padding += update.targets - num_targets
+        self._window.add(outcome, targets=num_targets)
         self.communication.add(outcome.communication)
         for display in self._displays:
             display.advance(progress.update, update.end_targets)
@@ -129,6 +132,10 @@ class RunLogger:
             self._window = Window()
         for worker, reason in outcome.diverged.items():
             self._log_worker_divergence(worker, reason, progress, update)
+
+    def count_unpadded(self, targets: int) -> dict[str, int]:
+        """Return the field `unpadded_targets` for the run's current `targets`; empty if there was no padding."""
+        return {"unpadded_targets": targets - self._num_padding} if self._num_padding else {}
 
     def _is_record_due(self, progress: Progress) -> bool:
         return progress.update % self._log_every == 0 or progress.update == self._num_updates
@@ -153,6 +160,7 @@ class RunLogger:
             "update": progress.update,
             "epoch": update.epoch,
             "targets": update.end_targets,
+            **self.count_unpadded(update.end_targets),
             "loss": window_totals.loss,
             "lr": lr,
             "grad_norm": window_totals.grad_norm,
@@ -246,12 +254,14 @@ class RunLogger:
             "last_elapsed_seconds": self._last_elapsed_seconds,
             "best": self._best.state_dict(),
             "communication": self.communication.state_dict(),
+            **({"padding": self._num_padding} if self._num_padding else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the output of `state_dict`. Call before `begin`."""
         self._rows = state["rows"]
         self._window.load_state_dict(state["window"])
+        self._num_padding = state.get("padding", 0)
         self._clock.load_state_dict(state["clock"])
         self._last_training_seconds = state["last_training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"]
@@ -259,9 +269,10 @@ class RunLogger:
         self.communication.load_state_dict(state.get("communication"))
 
     def continue_window(self, state: dict[str, Any]) -> None:
-        """Take only the unfinished logging window and the bytes sent from another run's `state_dict`, for a branch."""
+        """Take only the unfinished window, the padding count and the bytes sent from a `state_dict`, for a branch."""
         self.communication.load_state_dict(state.get("communication"), with_time=False)
         self._window.load_state_dict(state["window"])
+        self._num_padding = state.get("padding", 0)
         self._last_training_seconds = state["last_training_seconds"] - state["clock"]["training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"] - state["clock"]["elapsed_seconds"]
 

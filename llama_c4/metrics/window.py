@@ -39,6 +39,8 @@ class StepOutcome:
     """Bytes sent and time spent waiting; None if the run has neither workers that mix nor several ranks."""
     seconds: tuple[float, float] | None = None
     """Training and elapsed time at the end of the update, if it is logged later; see `RunLogger.read_clock`."""
+    num_targets: int | None = None
+    """Targets of the update without padding, over all ranks; None if the engine does not report them."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -32,7 +32,7 @@ from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.runtime.seeding import make_generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
-"""Projections that write to the residual stream. Their initial std is divided by sqrt(2 · num_layers)."""
+"""Projections that write to the residual stream. By default, their initial std is divided by sqrt(2 · num_layers)."""
 
 
 class RMSNorm(nn.Module):
@@ -249,15 +249,16 @@ def init_weights(model: Llama, seed: int | None) -> None:
     """Initialize all parameters in place, from a seed or else from torch's global generator.
 
     Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
-    residual projections. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do
-    not depend on device or dtype.
+    residual projections if `scale_residual_init` is set. Norm scales are 1. Weights are drawn in float32 on CPU, one
+    parameter at a time, so they do not depend on device or dtype.
     """
     config, rng = model.config, None if seed is None else make_generator(seed, "initial weights")
     for name, parameter in model.named_parameters():
         if parameter.dim() == 1:
             parameter.fill_(1.0)
             continue
-        depth_scale = math.sqrt(2 * config.num_layers) if name.endswith(RESIDUAL_PROJECTIONS) else 1.0
+        is_scaled = config.scale_residual_init and name.endswith(RESIDUAL_PROJECTIONS)
+        depth_scale = math.sqrt(2 * config.num_layers) if is_scaled else 1.0
         values = torch.empty(parameter.shape, dtype=torch.float32, device="cpu")
         parameter.copy_(values.normal_(0.0, config.init_std / depth_scale, generator=rng))
 

@@ -49,6 +49,8 @@ def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: Trai
         multiplier_by_update = build_schedule(schedule, batch_tokens=1, total_targets=plan.num_updates)
         return lambda update: peak_lr * multiplier_by_update(update.number)
     multiplier = build_schedule(schedule, batch_tokens=batch_tokens, total_targets=plan.total_targets)
+    if isinstance(schedule, CosineConfig) and schedule.zero_based:
+        return lambda update: peak_lr * multiplier(update.end_targets - update.targets)
     return lambda update: peak_lr * multiplier(update.end_targets)
 
 

@@ -44,7 +44,7 @@ def select_cache_losses(runs: Sequence[RunSummary], cache: TokenCache) -> list[R
 
 def _select_losses(run: RunSummary, cache: TokenCache) -> RunSummary:
     is_own_cache = run.result.get("cache_identity") in {cache.identity, *cache.ancestors}
-    num_targets = cache.validation.num_tokens - 1
+    num_targets = cache.validation.num_targets
     if is_own_cache and run.result.get("num_targets") == num_targets:
         return run
     errors = [*run.faults]

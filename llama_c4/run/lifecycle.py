@@ -442,6 +442,7 @@ class Run:
             "entropy_floor": self.cache.entropy_floor,
             "update": self.progress.update,
             "targets": self._targets,
+            **self.logger.count_unpadded(self._targets),
             "total_targets": self.plan.total_targets,
             "training_seconds": self.logger.training_seconds,
             "elapsed_seconds": self.logger.elapsed_seconds,

@@ -101,7 +101,7 @@ def build_shared_context(
         runtime=runtime,
         stop_requested=lambda: stop.requested,
     )
-    final_targets = inputs.cache.validation.num_tokens - 1 if evaluation.full_at_end else 0
+    final_targets = inputs.cache.validation.num_targets if evaluation.full_at_end else 0
     return SharedContext(inputs.plan, inputs.cache, runtime, stop, validator, final_targets)
 
 

@@ -32,6 +32,8 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
         f"{format_count(plan.num_updates, 'update')} and {format_count(plan.num_epochs, 'epoch')}, on "
         f"{runtime.device} in {runtime.precision} with {format_count(runtime.threads, 'thread')}{world}"
     )
+    if shared.cache.train.padding_id is not None:
+        yield "the budget and `targets` include padding; `unpadded_targets`, losses and throughput do not"
     yield from describe_budget(config)
     yield from runtime.notes
     yield _describe_runtime(config, runtime)

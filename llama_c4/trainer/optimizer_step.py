@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -122,7 +123,7 @@ class SingleModelEngine(AccumulatingEngine):
         self.clear()
         if observer is not None:
             observer.after_step(update)
-        return self.build_outcome(update, loss, norm, clipped)
+        return replace(self.build_outcome(update, loss, norm, clipped), num_targets=num_targets)
 
     def _limit_compilation(self) -> AbstractContextManager[Any]:
         """Keep a custom optimizer eager if the run is not compiled. heavyball would compile for minutes on a CPU."""

@@ -113,5 +113,6 @@ def test_schema_has_no_default_values() -> None:
     counted = {"num_parameters", "num_embedding_parameters"}
     optional -= {"share_trunk", "init_from", "branch_from", "source_digest"}
     optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
+    optional -= {"scale_residual_init", "zero_based", "padded_rows"}
     optional -= {"local_steps", "outer", "timeout_minutes", "sync_every"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

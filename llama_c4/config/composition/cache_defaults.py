@@ -88,10 +88,12 @@ def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
     )
     packing = manifest.get("rows", {})  # present only with sequence packing
     data["longest_document"] = packing.get("longest_document")
+    data["padded_rows"] = "padded_rows" in manifest
     settings = {
         f"data.{key}": value for key, value in data.items() if find_leaf(f"data.{key}", corpus_name) is not None
     }
-    length_setting = {"model.context_length": packing["context_length"]} if packing else {}
+    rows = packing or manifest.get("padded_rows")
+    length_setting = {"model.context_length": rows["context_length"]} if rows else {}
     return {**settings, **length_setting, "model.vocab_size": manifest["vocab_size"]}
 
 

@@ -36,6 +36,7 @@ from llama_c4.config.schema import (
     RunConfig,
     ScheduledMomentumConfig,
     SpeedrunConfig,
+    TextConfig,
     TokenFilesConfig,
     TrainerConfig,
     WsdConfig,
@@ -453,6 +454,24 @@ def check_data_source(config: RunConfig) -> Iterator[str]:
         yield f"data.longest_document={data.longest_document} has no effect without data.files. Remove it."
 
 
+def check_padded_rows(config: RunConfig) -> Iterator[str]:
+    data, length = config.data, config.evaluation.context_length
+    if not isinstance(data, TextConfig) or not data.padded_rows:
+        return
+    conflicts = {  # setting → the override that removes it
+        f"data.longest_document={data.longest_document}": data.longest_document and "data.longest_document=null",
+        f"data.fixed_tokens={data.fixed_tokens}": data.fixed_tokens and "data.fixed_tokens=null",
+        f"evaluation.context_length={length}": length not in (None, config.model.context_length)
+        and "evaluation.context_length=null",
+        f"topology.name={config.topology.name}": isinstance(config.topology, PackedConfig) and "topology=sync",
+        "runtime.cuda_graph=true": config.runtime.cuda_graph is True and "runtime.cuda_graph=false",
+        **{f"dynamics.{name}": "dynamics=off" for name in list_measured_dynamics(config.dynamics)[:1]},
+    }
+    for setting, fix in conflicts.items():
+        if fix:
+            yield f"{setting}: not supported with data.padded_rows=true. Set {fix} or data.padded_rows=false."
+
+
 def check_source(config: RunConfig) -> Iterator[str]:
     """Check that a run has at most one source, and a digest only if it has one."""
     training = config.training
@@ -489,5 +508,6 @@ RULES = (
     check_param_groups,
     check_loader,
     check_data_source,
+    check_padded_rows,
     check_custom_parts,
 )

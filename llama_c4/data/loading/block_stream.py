@@ -207,6 +207,8 @@ class ShuffledStream:
             rows = loaded.rows[offset : offset + count - num_copied]
             buffer.put(num_copied, loaded.blocks[rows])
             num_copied += len(rows)
+        if self._split.padding_id is not None:
+            buffer.pad_after(self._split.padding_id)
         return buffer.to_batch()
 
     def _load(self, span_index: int) -> _LoadedSpan:

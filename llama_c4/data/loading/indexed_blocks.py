@@ -112,6 +112,8 @@ def _read_rows(
             rows[first:end], token_offsets[first:end] - begin, num_targets[first:end], strict=True
         ):
             row[: count + 1] = tokens[start : start + count + 1]
+    if split.padding_id is not None:
+        num_targets = np.count_nonzero(rows != split.padding_id, axis=1)
     return rows, num_targets
 
 

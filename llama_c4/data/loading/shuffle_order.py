@@ -45,7 +45,7 @@ def count_required_tokens(data: DataConfig, *, total_blocks: int, context_length
     `total_blocks` sequences. Loader v2 needs full shard groups plus the rest of the last sequence, although it also
     uses a partial last group if the source is exhausted. A multi-pass run needs only the tokens of one pass.
     """
-    stride = context_length + uses_sequence_packing(data)
+    stride = context_length + (uses_sequence_packing(data) or getattr(data, "padded_rows", False))
     if data.fixed_tokens is not None:
         total_blocks = data.fixed_tokens // context_length
     else:

@@ -154,6 +154,7 @@ class PackedTextPreparation:
             "train_tokens": None,
             "prepare_processes": None,
         }
+        del data_settings["padded_rows"]  # always false, and absent from preparations that older versions started
         working_folder.resume({**self._row_settings, "data": data_settings, "vocab_size": self._vocab_size}, base=None)
         text_cache = self._prepare_text_cache(working_folder.path / TEXT_CACHE_FOLDER, self._min_tokens)
         fingerprint = text_cache.manifest["tokenizer"]["fingerprint"]

@@ -91,7 +91,11 @@ def prepare(
             )
         else:
             preparation = TextPreparation(
-                data, vocab_size=vocab_size, train_tokens_needed=train_tokens_needed, display=display
+                data,
+                vocab_size=vocab_size,
+                train_tokens_needed=train_tokens_needed,
+                display=display,
+                row_targets=context_length if data.padded_rows else None,
             )
         cache = _open_existing(path)
         check_cache_code(data, accept=accept_code_change)

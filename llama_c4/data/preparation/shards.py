@@ -44,6 +44,15 @@ class EncodedBatch:
             ends=self.ends[:num_documents],
         )
 
+    def pad_documents(self, context_length: int) -> EncodedBatch:
+        """Turn each document into a row of T + 1 tokens: at most its first T tokens, then EOS up to the row's end."""
+        starts = np.concatenate([[0], self.ends[:-1]])
+        eos_positions = self.ends[:, None] - 1
+        positions = np.minimum(starts[:, None] + np.arange(context_length + 1), eos_positions)  # [documents, T + 1]
+        positions[:, -1:] = eos_positions
+        ends = (context_length + 1) * np.arange(1, len(starts) + 1)
+        return replace(self, tokens=self.tokens[positions.ravel()], ends=ends)
+
     def drop_tokens(self, num_tokens: int) -> EncodedBatch:
         """Return a batch without the first `num_tokens` tokens of its first document."""
         return replace(
@@ -117,6 +126,7 @@ class SplitWriter:
         on_full_shard: Called with all full shards after each new shard is synced to disk.
         unknown_id: Id of the tokenizer's `<unk>` token, whose occurrences are counted; None if it has none.
         dtype: The type in which the tokens are stored.
+        padding_id: The EOS that fills padded rows. Each other token is the input of one target; shards count them.
     """
 
     def __init__(
@@ -129,6 +139,7 @@ class SplitWriter:
         on_full_shard: Callable[[FullShards], None],
         unknown_id: int | None = None,
         dtype: TokenDtype = UINT16,
+        padding_id: int | None = None,
     ) -> None:
         self._folder = folder
         self._name = name
@@ -136,7 +147,8 @@ class SplitWriter:
         self._on_full_shard = on_full_shard
         self._unknown_id = unknown_id
         self._dtype = dtype.newbyteorder("<")
-        self._shard_unknown = 0
+        self._padding_id = padding_id
+        self._shard_unknown = self._shard_targets = 0
         self._full_shards = start
         self._shard: _OpenShard | None = None
         self._next_document = replace(start.cursor, offset=0)  # the first document that has not been added completely
@@ -152,17 +164,25 @@ class SplitWriter:
         """Number of unknown tokens written so far."""
         return count_unknown_tokens(self._full_shards.shards) + self._shard_unknown
 
+    @property
+    def num_unpadded(self) -> int:
+        """Number of tokens written so far, without padding."""
+        if self._padding_id is None:
+            return self.num_tokens
+        return sum(shard["targets"] for shard in self._full_shards.shards) + self._shard_targets + self.num_documents
+
     def add(self, batch: EncodedBatch) -> None:
         """Append a batch. Its first document may have started in the previous shard (see `Cursor.offset`)."""
         num_written = num_complete = 0
         while num_written < len(batch.tokens):
             shard = self._open_shard()
             length = min(self._shard_tokens - shard.num_tokens, len(batch.tokens) - num_written)
-            shard.write(batch.tokens[num_written : num_written + length].astype(self._dtype, copy=False))
+            tokens = batch.tokens[num_written : num_written + length]
+            shard.write(tokens.astype(self._dtype, copy=False))
             if self._unknown_id is not None:
-                self._shard_unknown += int(
-                    np.count_nonzero(batch.tokens[num_written : num_written + length] == self._unknown_id)
-                )
+                self._shard_unknown += int(np.count_nonzero(tokens == self._unknown_id))
+            if self._padding_id is not None:
+                self._shard_targets += int(np.count_nonzero(tokens != self._padding_id))
             num_written += length
             self.num_tokens += length
             new_num_complete = int(np.searchsorted(batch.ends, num_written, side="right"))
@@ -202,7 +222,9 @@ class SplitWriter:
         record = shard.close(name)
         if self._shard_unknown:
             record["unknown"] = self._shard_unknown
-        self._shard, self._shard_unknown = None, 0
+        if self._padding_id is not None:
+            record["targets"] = self._shard_targets
+        self._shard, self._shard_unknown, self._shard_targets = None, 0, 0
         return record
 
     def _close_full(self, cursor: Cursor) -> None:

@@ -14,6 +14,7 @@ from llama_c4.data.cache_code import describe_data_code
 from llama_c4.data.cache_match import (
     check_tokenizer_file,
     compare_files,
+    compare_padding,
     compare_settings,
     compare_tokenizer,
     has_enough_tokens,
@@ -52,12 +53,21 @@ _RARE_BYTES = frozenset([*range(0x20), 0x7F, *range(0xF1, 0xF5)]) - set(b"\t\n\r
 class TextPreparation:
     """Tokenizes a corpus until each split has its requested token count, or entirely if that count is None.
 
-    A split ends with the document that reaches the count, so it contains only complete documents.
+    A split ends with the document that reaches the count, so it contains only complete documents. With
+    `row_targets`, each document becomes a padded row for that context length, and the counts include the padding.
     """
 
     def __init__(
-        self, data: TextConfig, *, vocab_size: int, train_tokens_needed: int | None, display: PreparationDisplay
+        self,
+        data: TextConfig,
+        *,
+        vocab_size: int,
+        train_tokens_needed: int | None,
+        display: PreparationDisplay,
+        row_targets: int | None = None,
     ) -> None:
+        self._row_targets = row_targets
+        self._padding = {} if row_targets is None else {"padded_rows": {"context_length": row_targets}}
         self._data = data
         self._vocab_size = vocab_size
         self._min_tokens = {
@@ -78,6 +88,7 @@ class TextPreparation:
         vocab_size = remove_padding(self._vocab_size, cache, self._data)
         settings = build_text_settings(self._data, source, vocab_size=vocab_size)
         differences = compare_settings(cache.manifest, settings | build_row_settings(self._data))
+        differences += compare_padding(cache, self._data) or compare_settings(cache.manifest, self._padding)
         differences += compare_tokenizer(cache.manifest, self._data, fetch=True)
         if isinstance(source, HubCorpus) and source.folder is not None and not differences:
             differences = self._compare_dataset_files(cache, source)
@@ -87,7 +98,7 @@ class TextPreparation:
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         source = build_source(self._data, temporary_dir=working_folder.path / "corpus", legacy=self._legacy)
-        settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
+        settings = build_text_settings(self._data, source, vocab_size=self._vocab_size) | self._padding
         request = {**settings, "tokenizer": self._describe_requested_tokenizer(), **describe_data_code(self._data)}
         # llama_c4 0.1.0 saved its progress without a hash of the validation files. Resume such a preparation if the
         # old rules for reading files give the same documents.
@@ -101,6 +112,7 @@ class TextPreparation:
             )
             source = build_source(data, temporary_dir=working_folder.path, legacy=self._legacy)
         tokenizer, record = self._load_tokenizer(working_folder, base, source)
+        vocab_size = min(tokenizer.vocab_size, self._vocab_size) if base is None else base.vocab_size
         with build_encoder(tokenizer, processes=self._count_processes()) as encoder:
             splits = {
                 name: TextSplitBuilder(
@@ -111,12 +123,15 @@ class TextPreparation:
                     source=source,
                     encoder=encoder,
                     display=self._display,
+                    vocab_size=vocab_size,
+                    row_targets=self._row_targets,
                 ).build(base)
                 for name in SPLITS
             }
         self._record_provenance(working_folder, source, splits, tokenizer)
         return {
-            **build_text_settings(self._data, source, vocab_size=tokenizer.vocab_size),
+            **build_text_settings(self._data, source, vocab_size=vocab_size),
+            **self._padding,
             "format": CACHE_FORMAT,
             "version": CACHE_VERSION,
             "eos_id": tokenizer.eos_id,

@@ -44,6 +44,8 @@ class TextSplitBuilder:
         source: The corpus.
         encoder: Tokenizes the documents.
         display: Shows progress and warnings.
+        vocab_size: The cache's vocabulary size, which may be below the tokenizer's.
+        row_targets: The context length of padded rows; None writes a token stream.
     """
 
     def __init__(
@@ -56,7 +58,10 @@ class TextSplitBuilder:
         source: DocumentSource,
         encoder: Encoder,
         display: PreparationDisplay,
+        vocab_size: int,
+        row_targets: int | None,
     ) -> None:
+        self._vocab_size, self._row_targets = vocab_size, row_targets
         self._name, self._data, self._min_tokens = name, data, min_tokens
         self._working_folder, self._source, self._encoder, self._display = working_folder, source, encoder, display
 
@@ -102,6 +107,7 @@ class TextSplitBuilder:
             on_full_shard=lambda shards: self._working_folder.save_full_shards(name, shards),
             unknown_id=tokenizer.unknown_id,
             dtype=tokenizer.dtype,
+            padding_id=None if self._row_targets is None else tokenizer.eos_id,
         )
         try:
             with closing(self._source.documents(name, read_progress)) as documents:
@@ -112,7 +118,7 @@ class TextSplitBuilder:
                 _skip_to_cursor(stream, start.cursor)
                 with closing(self._encoder.encode_in_order(batch_documents(stream))) as batches:
                     complete = self._add_batches(writer, batches, read_progress, start.cursor.offset)
-            tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_tokens)
+            tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_unpadded)
             record = writer.finish()
         finally:
             writer.abort()
@@ -139,6 +145,8 @@ class TextSplitBuilder:
         """
         min_tokens = self._min_tokens
         for batch in batches:
+            if self._row_targets is not None:
+                batch = batch.pad_documents(self._row_targets)
             if offset:
                 if offset >= batch.ends[0]:
                     raise CorpusChangedError
@@ -146,9 +154,10 @@ class TextSplitBuilder:
             has_enough = min_tokens is not None and writer.num_tokens + int(batch.ends[-1]) >= min_tokens
             if min_tokens is not None and has_enough:
                 batch = batch.keep_documents(int(np.searchsorted(batch.ends, min_tokens - writer.num_tokens)) + 1)
+            self._encoder.tokenizer.check_ids(batch.tokens, self._vocab_size)
             writer.add(batch)
             if writer.num_tokens >= UNKNOWN_CHECK_TOKENS:
-                self._encoder.tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_tokens)
+                self._encoder.tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_unpadded)
             self._display.update(
                 documents=writer.num_documents,
                 tokens=writer.num_tokens,

@@ -67,7 +67,7 @@ def load_tokenizer(
     Args:
         data: The data config.
         source: The corpus. With `data.tokenizer=train`, its training split is used to train the tokenizer.
-        vocab_size: The model's vocabulary size, which must be at least the tokenizer's.
+        vocab_size: The model's vocabulary size; see `Tokenizer.check_vocabulary`.
     Returns:
         The tokenizer, and its `origin` (`train`, `file` or a repository) and `revision` (a commit).
     Raises:

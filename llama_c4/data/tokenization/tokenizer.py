@@ -83,6 +83,9 @@ class Tokenizer:
                 + (f" (special tokens: {listed})." if special else ".")
             )
         self.eos_id = vocabulary[eos_token]
+        special_ids = {vocabulary[token] for token in list_special_tokens(settings)}
+        special_ids -= {self.eos_id, find_unknown_id(settings)}
+        self._num_text_ids = next(size for size in range(self.vocab_size, 0, -1) if size - 1 not in special_ids)
         self.num_unused = sum(entry.startswith(UNUSED_PREFIX) for entry in vocabulary)
         self.unknown_id = find_unknown_id(settings)
         self.may_lose_text = may_lose_text(settings)
@@ -122,11 +125,22 @@ class Tokenizer:
         return stream_text(self._library, tokens, prompt)
 
     def check_vocabulary(self, vocab_size: int) -> None:
-        """Raise DataError unless the model's vocabulary has room for every token."""
-        if self.vocab_size > vocab_size:
+        """Raise DataError unless the model's vocabulary has room for every token.
+
+        Special tokens at the end of the vocabulary, such as T5's 100 sentinels, need no room; see `check_ids`.
+        """
+        if self._num_text_ids > vocab_size or self.dtype.itemsize > get_token_dtype(vocab_size).itemsize:
             raise DataError(
                 f"data.tokenizer={self.name} has {self.vocab_size} entries, but model.vocab_size={vocab_size}. "
                 f"Set model.vocab_size={self.vocab_size} or more, or choose another tokenizer."
+            )
+
+    def check_ids(self, tokens: Tokens, vocab_size: int) -> None:
+        """Raise DataError if encoded text contains an id that a model with a smaller vocabulary does not have."""
+        if vocab_size < self.vocab_size and (max_id := int(tokens.max(initial=0))) >= vocab_size:
+            raise DataError(
+                f"data.tokenizer={self.name} produced id {max_id}, but model.vocab_size={vocab_size}. "
+                f"Set model.vocab_size={self.vocab_size}."
             )
 
     def check_unknown(self, num_unknown: int, *, tokens: int) -> None:

@@ -19,7 +19,7 @@ from llama_c4.training_plan import TrainingPlan
 
 _FREE_MODEL_FIELDS = (
     "context_length", "init_std", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin",
-    "segment_cap", "window_blocks", "short_window", "long_window",
+    "segment_cap", "window_blocks", "short_window", "long_window", "scale_residual_init",
 )  # fmt: skip
 """The model settings that change no tensor, so they may differ from the source's."""
 _OPTIMIZER_STATE = "the optimizer state would be meaningless"

@@ -127,6 +127,11 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     ([*PACKED, "dynamics=basic"], "dynamics=off"),
     ([*PACKED, "dynamics.on_event=[line]"], "dynamics.line:"),
     (["data=tokens", "data.files=tokens", "data.longest_document=64"], "data.longest_document=null"),
+    (["data.padded_rows=true", "data.longest_document=64"], "Set data.longest_document=null or"),
+    (["data.padded_rows=true", "data.fixed_tokens=131072"], "Set data.fixed_tokens=null or"),
+    (["data.padded_rows=true", "evaluation.context_length=64"], "Set evaluation.context_length=null or"),
+    (["data.padded_rows=true", *PACKED], "Set topology=sync or"),
+    (["data.padded_rows=true", "dynamics=basic"], "Set dynamics=off or"),
     (["dynamics=archive"], "dynamics.token_losses=null or data.fixed_tokens=NUMBER"),
     (["training.checkpoint_policy=explicit"], "training.checkpoint_epochs=[1,2]"),
     (
