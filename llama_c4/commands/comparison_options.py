@@ -49,6 +49,12 @@ def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = Non
     """
     from llama_c4.studies.loss_table.reader import read_table
 
+    table = find_table(args, paths)
+    return None if table is None else read_table(*table, over=over)
+
+
+def find_table(args: Namespace, paths: Sequence[Path]) -> tuple[Path, TableOptions] | None:
+    """Return the loss table among a command's paths with its options, or None if all paths are folders."""
     options = {field.name: value for field in fields(TableOptions) if (value := getattr(args, field.name)) is not None}
     files = [path for path in paths if path.exists() and not path.is_dir()]  # includes pipes, such as /dev/stdin
     if files and len(paths) > 1:
@@ -56,7 +62,7 @@ def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = Non
     if files and args.pool_code:
         raise DataError(f"--pool-code: applies only to run folders, but {files[0]} is a table. Remove the option.")
     if files:
-        return read_table(files[0], TableOptions(**options), over=over)
+        return files[0], TableOptions(**options)
     if options:
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
         raise DataError(f"{flags}: applies only to a loss table, but {paths[0]} is not a file. Remove the option.")

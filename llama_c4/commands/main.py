@@ -27,6 +27,7 @@ from llama_c4.commands import (
     report,
     response,
     runs,
+    scaling,
     train,
     trial,
     wandb,
@@ -39,7 +40,14 @@ COMMAND_GROUPS: dict[str, list[Command]] = {
     "Training": [*prepare.COMMANDS, *train.COMMANDS, *preflight.COMMANDS, *runs.COMMANDS],
     "Using a trained model": [*evaluate.COMMANDS, *generate.COMMANDS, *analyse.COMMANDS, *export.COMMANDS],
     "Sweeps and campaigns": [*jobs.COMMANDS, *campaign.COMMANDS],
-    "Comparing results": [*report.COMMANDS, *compare.COMMANDS, *response.COMMANDS, *trial.COMMANDS, *card.COMMANDS],
+    "Comparing results": [
+        *report.COMMANDS,
+        *compare.COMMANDS,
+        *response.COMMANDS,
+        *scaling.COMMANDS,
+        *trial.COMMANDS,
+        *card.COMMANDS,
+    ],
     "Performance and numerics": [*benchmark.COMMANDS, *parity.COMMANDS],
     "Integrations": [*wandb.COMMANDS, *completion.COMMANDS],
 }

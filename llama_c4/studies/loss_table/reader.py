@@ -69,7 +69,7 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         if seed and columns.count is None:
             losses.setdefault(recipe, {})[PairingKey(seed)] = loss
             continue
-        count, sd = _read_count_and_sd(row, columns, location)
+        count, sd = read_count_and_sd(row, columns, location)
         num_runs += count
         if num_runs > max_runs:
             raise build_size_error(f"{location}: seeds={count:g}", max_runs)
@@ -87,7 +87,7 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
     )
 
 
-def _read_count_and_sd(row: Row, columns: Columns, location: str) -> tuple[int, float | None]:
+def read_count_and_sd(row: Row, columns: Columns, location: str) -> tuple[int, float | None]:
     """Read the number of seeds that a row averages, and their standard deviation if given."""
     text = "1" if columns.count is None else row.cells[columns.count]
     count = parse_number(normalize_number(text, has_decimal_comma="," in row.cells[columns.loss]))

@@ -44,6 +44,7 @@ CASES = {
     "report": ("{run} --out report.html", "report.html"),
     "compare": ("study", "95% CI"),
     "response": ("study --over optim.lr", "optimum"),
+    "scaling": ("sizes.csv --predict parameters=90M", "95% prediction interval"),
     "trial": ("trials/baseline trials/change --noise 0.01", "drop"),
     "card": ("study", "optim.lr"),
     "benchmark": (f"{TINY} training.batch_tokens=16 runtime.compile=false {TIMING}", "runtime=tuned"),
@@ -69,6 +70,7 @@ def workspace(tmp_path_factory):
         "stages": {"first": {"axes": {"optim.lr": [0.001, 0.01, 0.1]}}},
     }
     (folder / "study.yaml").write_text(yaml.safe_dump(campaign))
+    (folder / "sizes.csv").write_text("parameters,tokens,loss\n20M,400M,3.6\n50M,1B,3.3\n")
     with contextlib.chdir(folder):
         assert main(["prepare", *overrides]) == 0
         assert main(["campaign", *shlex.split(CASES["campaign"][0])]) == 0

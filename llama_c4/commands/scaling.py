@@ -1,0 +1,134 @@
+"""`llama-c4 scaling`: predict the loss and best learning rate of a larger run, and score earlier predictions."""
+
+from __future__ import annotations
+
+import re
+from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats, resolve_run_path
+from llama_c4.commands.comparison_options import RUNS_OR_TABLE_HELP, add_table_options, find_table
+from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.log import get_logger
+
+if TYPE_CHECKING:
+    from llama_c4.results.run_summary import RunSummary
+    from llama_c4.studies.scaling.observations import Observation
+
+logger = get_logger(__name__)
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
+    text = (
+        "predict this target: parameters=N and tokens=D, or overrides of the largest run such as model=90m; "
+        "default: back-test the finished sizes and score the recorded predictions"
+    )
+    parser.add_argument("--predict", nargs="+", action="extend", metavar="KEY=VALUE", help=text)
+    text = "store the prediction in predictions/ before the target runs, so that it is scored afterwards"
+    parser.add_argument("--record", action="store_true", help=text)
+    text = "known standard deviation of the loss across seeds, in nats; default: estimated, and at least 0.005"
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+    add_pool_code(parser)
+    add_table_options(parser)
+
+
+def run(args: Namespace) -> int:
+    """Print predictions, or the back-test and the scores of recorded predictions.
+
+    Raises:
+        ConfigError: The target is invalid, or its prediction cannot be recorded.
+        DataError: The runs do not support any prediction.
+    """
+    from llama_c4.results.final_losses import list_pooling_warnings
+    from llama_c4.results.run_summary import merge_runs, scan
+    from llama_c4.studies.scaling.observations import observe_runs, observe_table
+
+    paths = [resolve_run_path(arg) for arg in args.rest]
+    if args.record and not args.predict:
+        raise ConfigError("--record: needs a target. Add one, such as --predict model=90m.")
+    if args.record and (len(paths) > 1 or paths[0].is_fifo() or paths[0].is_char_device()):
+        raise ConfigError("--record: needs one folder or one table file, where the prediction is stored. Pass one.")
+    runs: list[RunSummary] = []
+    if table := find_table(args, paths):
+        observations, warnings = observe_table(*table)
+    else:
+        runs = merge_runs((run for path in paths for run in scan(path)), pool_code=args.pool_code)
+        observations, warnings = observe_runs(runs), list_pooling_warnings(runs)
+    for warning in warnings:
+        logger.warning(warning)
+    if not observations:
+        raise DataError(f"{paths[0]}: no run has a final loss yet. Check their progress with `llama-c4 runs`.")
+    if args.predict:
+        _print_predictions(args, paths[0], observations, runs)
+    else:
+        _print_scores(args, paths, observations)
+    return 0
+
+
+def _print_predictions(
+    args: Namespace, source: Path, observations: Sequence[Observation], runs: Sequence[RunSummary]
+) -> None:
+    from llama_c4.campaign.targets import parse_targets
+    from llama_c4.runtime.atomic_io import format_strict_json
+    from llama_c4.studies.scaling.output import CAVEAT, format_scores, score_to_json
+    from llama_c4.studies.scaling.prediction import predict, score
+    from llama_c4.studies.scaling.records import has_started, write_record
+
+    targets = parse_targets(args.predict, observations)
+    predictions = [predict(observations, target, noise=args.noise) for target in targets]
+    if all(prediction.loss is None and prediction.lr is None for prediction in predictions):
+        raise DataError(f"--predict {' '.join(args.predict)}: {predictions[0].reason}.")
+    if args.record:
+        if has_started(predictions, observations, runs):
+            raise ConfigError("--record: a run of the target's size and budget has already started. Remove --record.")
+        name = re.sub(r"[^\w.]+", "-", "_".join(sorted(args.predict))).strip("-")[:200]
+        configuration = {"overrides": args.predict, "settings": [target.settings for target in targets]}
+        logger.info(f"wrote {write_record(source, name, predictions, observations, configuration)}")
+    scores = [score(prediction, observations) for prediction in predictions]
+    if args.json:
+        print(format_strict_json({"predictions": list(map(score_to_json, scores))}), end="")
+    else:
+        print(format_scores(scores), CAVEAT, sep="\n\n")
+
+
+def _print_scores(args: Namespace, paths: Sequence[Path], observations: Sequence[Observation]) -> None:
+    from llama_c4.runtime.atomic_io import format_strict_json
+    from llama_c4.studies.scaling import output
+    from llama_c4.studies.scaling.prediction import back_test, predict
+    from llama_c4.studies.scaling.records import read_records
+
+    scores = back_test(observations, noise=args.noise)
+    records = [record for path in paths for record in read_records(path, observations)]
+    if args.json:
+        result = {"predictions": list(map(output.score_to_json, scores)), "records": output.records_to_json(records)}
+        print(format_strict_json(result), end="")
+        return
+    if scores:
+        sections = [f"Back-test, each run from the runs below it: {output.summarize_scores(scores)}"]
+        sections.append(output.format_scores(scores))
+    else:
+        largest = max(observations, key=lambda run: (run.parameters, run.tokens, -run.loss))
+        reason = predict(observations, largest).reason
+        sections = [f"No back-test, which needs three sizes or budgets. For the largest run, {reason}."]
+    for record in records:
+        sections += [f"Prediction {output.describe_record(record)}", output.format_scores(record.scores)]
+    print(*sections, output.CAVEAT if scores or records else "Predict a larger run with --predict.", sep="\n\n")
+
+
+COMMANDS = [
+    Command(
+        "scaling",
+        "predict a larger run's loss and best learning rate, with intervals",
+        [
+            "llama-c4 scaling outputs/campaigns/20m-50m-90m --predict model=90m --record",
+            "llama-c4 scaling losses.csv --predict parameters=411616256 tokens=8232325120 --json",
+            "llama-c4 scaling outputs/campaigns/20m-50m-90m",
+        ],
+        add_arguments,
+        run,
+    )
+]

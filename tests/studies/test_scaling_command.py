@@ -1,0 +1,105 @@
+"""`llama-c4 scaling` on loss tables: predictions, records, scores and rejected inputs."""
+
+import json
+import math
+import random
+
+import pytest
+
+from llama_c4.commands.main import main
+
+HEADER = "recipe,parameters,tokens,loss"
+ROWS = ["c4,78914048,1578280960,3.80028", "c4,153677376,3073547520,3.43265"]  # Gadre et al. 2024
+LARGEST = "c4,411616256,8232325120,"
+TARGET = ("--predict", "parameters=411616256", "tokens=8232325120")
+
+
+@pytest.fixture
+def scaling(tmp_path, capsys):
+    """Run the command on a table, and return its output, or its error if it must fail."""
+
+    def run(rows, *arguments, header=HEADER, code=0):
+        (tmp_path / "losses.csv").write_text("\n".join([header, *rows]) + "\n")
+        assert main(["scaling", str(tmp_path / "losses.csv"), *arguments]) == code
+        output = capsys.readouterr()
+        return output.err if code else json.loads(output.out) if "--json" in arguments else output.out
+
+    return run
+
+
+def test_a_table_gives_the_worked_value(scaling):
+    (prediction,) = scaling(ROWS, *TARGET, "--json")["predictions"]
+    assert (prediction["loss"], prediction["sd"]) == pytest.approx((3.02650, 0.04993), abs=1e-5)
+    assert (prediction["recipe"], prediction["lr"], prediction["warnings"]) == ("c4", None, [])
+    assert "95% prediction interval [2.929, 3.124]" in scaling(ROWS, *TARGET[:2])
+
+
+def test_toy_sizes_are_uncalibrated(scaling):
+    output = scaling(["a,150k,3M,5", "a,300k,6M,4.6"], "--predict", "parameters=0.7M")
+    assert "uncalibrated prediction interval" in output
+    assert "95%" not in output
+
+
+def test_a_record_is_written_once_and_scored_on_reading(scaling, tmp_path):
+    scaling(ROWS, *TARGET, "--record")
+    (path,) = tmp_path.glob("predictions/losses.csv/*.json")
+    stored = path.read_bytes()
+    assert "only once" in scaling(ROWS, *TARGET, "--record", code=2)
+    assert "not scored" in scaling(ROWS)
+    assert "3.042, error +0.015, z = +0.31, inside" in scaling([*ROWS, f"{LARGEST}3.04174"]).split("recorded")[1]
+    (diverged,) = scaling([*ROWS, f"{LARGEST}nan"], "--json")["records"][0]["predictions"]
+    assert (diverged["diverged"], diverged["inside"], diverged["observed"]) == (True, False, None)
+    assert path.read_bytes() == stored
+
+
+def test_a_finished_target_cannot_be_recorded(scaling, tmp_path):
+    assert "already started" in scaling([*ROWS, f"{LARGEST}3.04"], *TARGET, "--record", code=2)
+    assert not (tmp_path / "predictions").exists()
+
+
+@pytest.mark.parametrize(("loss", "is_missed"), [(3.04, False), (3.3, True)])
+def test_a_miss_of_the_largest_size_is_a_warning(scaling, loss, is_missed):
+    assert ("misses the largest" in scaling([*ROWS, f"{LARGEST}{loss}"], "--predict", "parameters=1B")) == is_missed
+
+
+def test_without_a_common_recipe_the_best_of_each_size_is_used(scaling):
+    rows = [ROWS[0].replace("c4", "a"), "b,78914048,1578280960,3.9", ROWS[1]]
+    (prediction,) = scaling(rows, *TARGET, "--json")["predictions"]
+    assert prediction["loss"] == pytest.approx(3.02650, abs=1e-5)
+    assert "each size's best" in prediction["warnings"][0]
+
+
+@pytest.mark.slow
+def test_learning_rates_follow_a_power_law_in_any_row_order(scaling):
+    rows = [
+        f"{size},{20 * size},{lr},{seed},{loss + 0.02 * math.log(lr / best) ** 2 + 0.001 * seed}"
+        for size, loss, best in ((10**7, 4.0, 0.004), (4 * 10**7, 3.5, 0.004 * 4**-0.4))
+        for lr in (0.0007, 0.001, 0.0014, 0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011)
+        for seed in (-1, 1)
+    ]
+    arguments, header = ("--predict", "parameters=16e7", "--json"), "parameters,tokens,lr,seed,loss"
+    (prediction,) = scaling(rows, *arguments, header=header)["predictions"]
+    assert prediction["lr"] == pytest.approx(0.004 * 16**-0.4, rel=0.05)  # the error of the fitted optima
+    assert [loss for _, loss in prediction["anchors"]] == pytest.approx([4.0, 3.5], abs=0.001)
+    random.Random(0).shuffle(rows)
+    (shuffled,) = scaling(rows, *arguments, header=header)["predictions"]
+    assert [shuffled[key] for key in ("loss", "sd", "lr")] == pytest.approx(
+        [prediction[k] for k in ("loss", "sd", "lr")]
+    )
+
+
+@pytest.mark.parametrize(
+    ("rows", "arguments", "message"),
+    [
+        (ROWS[:1], TARGET, "only one size"),
+        (["a,100,2000,4", "a,140,2800,3.9", "b,50,1000,5", "b,140,2800,5"], ("--predict", "parameters=300"), "1.6x"),
+        (ROWS, ("--predict", "model=90m"), "expected either parameters=N"),
+        (ROWS, ("--predict", "parameters=many"), "expected a count"),
+        (ROWS, ("--predict", "parameters=1000"), "Choose a larger size"),
+        (ROWS, ("--record",), "needs a target"),
+        ([*ROWS, ROWS[0]], TARGET, "line 4 repeats"),
+        (["c4,big,20,3.8"], TARGET, "line 2: parameters='big'"),
+    ],
+)
+def test_invalid_input_is_rejected(scaling, rows, arguments, message):
+    assert message in scaling(rows, *arguments, code=2)
