@@ -11,6 +11,8 @@ A race is a stage that adds seeds in rounds and eliminates configurations at an 
     stages/NAME/look-5.json        race only: the interim analysis at five seeds per configuration
     stages/NAME@5/plan.json        race only: the runs of the round before that analysis
     stages/NAME/selection.json     the stage's ranking and promoted configurations, once they are decided
+    stages/NAME/warnings.json      warnings about the stage's grid, written at the promotion into the stage
+    predictions/NAME.json          the stage's losses as predicted at that promotion
     runs/NAME/                     the stage's run folders
     presets/, comparison.json      written by `llama-c4 collect` and `llama-c4 report`
 """
@@ -39,6 +41,10 @@ def plan_file(folder: Path, stage: str) -> Path:
 
 def selection_file(folder: Path, stage: str) -> Path:
     return stage_folder(folder, stage) / "selection.json"
+
+
+def warnings_file(folder: Path, stage: str) -> Path:
+    return stage_folder(folder, stage) / "warnings.json"
 
 
 def analysis_file(folder: Path, stage: str, num_seeds: int) -> Path:

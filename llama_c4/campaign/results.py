@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.campaign.driver import Campaign
+from llama_c4.campaign.forecast import read_warnings
 from llama_c4.campaign.outcomes import build_outcome, read_summary
 from llama_c4.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER
 from llama_c4.campaign.plans import PlannedRun, read_plan
@@ -40,6 +41,7 @@ class StageResult:
         analyses: The interim analyses of a race.
         selection: The contents of selection.json, which lists the promoted configurations; None until they are chosen,
             and for the last stage.
+        warnings: Warnings that the stage's learning rates probably miss the optimum.
     """
 
     name: str
@@ -47,6 +49,7 @@ class StageResult:
     ranking: Sequence[RankedRecipe]
     analyses: Sequence[InterimAnalysis]
     selection: Mapping[str, Any] | None
+    warnings: Sequence[str] = ()
 
     @property
     def runs(self) -> list[tuple[PlannedRun, RunSummary | None]]:
@@ -105,7 +108,12 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
     outcomes = [build_outcome(*pair) for runs in list(rounds.values())[: max(1, len(analyses))] for pair in runs]
     ranking = rank_by_loss(outcomes, ties=definition.get_tie_breakers(stage))
     return StageResult(
-        name=stage, rounds=rounds, ranking=ranking, analyses=analyses, selection=read_selection(folder, stage)
+        name=stage,
+        rounds=rounds,
+        ranking=ranking,
+        analyses=analyses,
+        selection=read_selection(folder, stage),
+        warnings=read_warnings(folder, stage),
     )
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.campaign.definition import load_definition
+from llama_c4.campaign.forecast import forecast_stage
 from llama_c4.campaign.outcomes import read_outcomes
 from llama_c4.campaign.paths import DEFINITION_FILE, selection_file, stage_folder
 from llama_c4.campaign.plans import select_candidates, write_plan
@@ -64,6 +65,7 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
             write_json(selection_file(folder, source_stage), selection)
         keys, seeds = definition.inherited_keys(next_stage), definition.list_rounds(next_stage)[0].seeds
         runs = select_candidates(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
+        forecast_stage(folder, next_stage, runs)  # before the plan, without which no run can start
         write_plan(folder, next_stage, runs)
     logger.info(f"{source_stage} → {next_stage}: {len(selection['promoted'])} recipes promoted")
 

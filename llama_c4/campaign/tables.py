@@ -46,7 +46,8 @@ def format_status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageRe
             )
         )
     races = [race for stage in stages if (race := _format_race(stage))]
-    return "\n\n".join([align_columns(summary), align_columns(rows), *races])
+    warnings = [f"{stage.name}: warning: {warning}" for stage in stages for warning in stage.warnings]
+    return "\n\n".join([align_columns(summary), align_columns(rows), *races, *warnings])
 
 
 def _format_race(stage: StageResult) -> str:
@@ -110,6 +111,7 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
             f"stage {stage.name}",
             align_columns(rows),
             *late_notes,
+            *(f"warning: {warning}" for warning in stage.warnings),
             *format_risk(stage.analyses),
             *map(formatting.escape_control_characters, significance.sentences),
         ]
