@@ -28,6 +28,7 @@ from llama_c4.config.formatting import format_count, format_duration, quote_path
 from llama_c4.metrics import formatting
 from llama_c4.report.html import write_page
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.predictions import render_predictions, score_records
 from llama_c4.report.run_details import render_metric_card, render_scrolling_table
 from llama_c4.report.study_summary import build_studies, render_study_section
 from llama_c4.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
@@ -63,7 +64,9 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
         )
     title = f"Campaign {campaign.definition.name}"
     study_summary = render_study_section(build_studies(runs, is_campaign=True), read_question(folder))
-    overview = join_markup(study_summary, render_overview(campaign, stages))
+    overview = join_markup(
+        study_summary, render_predictions(score_records(folder, runs)), render_overview(campaign, stages)
+    )
     write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
@@ -118,6 +121,7 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
             element("p", formatting.escape_control_characters(sentence))
             for sentence in (*significance.remarks, *format_risk(stage.analyses))
         ],
+        [element("p", f"Warning: {warning}.") for warning in stage.warnings],
         _render_ranking(stage, significance),
         [
             element("p", f"Not considered, because it finished after the selection: {format_recipe(entry.recipe)}")

@@ -14,6 +14,7 @@ from llama_c4.report.plotting.catalog import select_plots
 from llama_c4.report.plotting.grouping import Line, build_lines, select_plotted_runs
 from llama_c4.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
 from llama_c4.report.plotting.spec import LAYOUTS, Layout, Plot
+from llama_c4.report.predictions import render_predictions, score_records
 from llama_c4.report.run_details import (
     render_legend_key,
     render_metric_cards,
@@ -59,7 +60,9 @@ def write_report(
     _check_out(out)
     runs = sort_by_rank(_read_runs(run_dirs, pool_code=pool_code))
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
-    write_page(runs, out, front=render_study_section(build_studies(runs), question), formats=formats)
+    records = score_records(run_dirs[0], runs) if len(run_dirs) == 1 else []
+    front = join_markup(render_study_section(build_studies(runs), question), render_predictions(records))
+    write_page(runs, out, front=front, formats=formats)
 
 
 def write_page(
