@@ -14,10 +14,11 @@ from llama_c4.config.fields import find_leaf
 from llama_c4.data.batch import Batch
 from llama_c4.optim.packed_optimizer import INITIAL_STEP, MOMENT_KEYS
 from llama_c4.trainer.lanes import Lane
-from tests.optim.cases import BUILT_IN, NAMES, optim_config
+from tests.optim.cases import BUILT_IN, NAMES, VARIANTS, optim_config
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 
+CASES = [pytest.param(name, marks=() if VARIANTS[name] in MOMENT_KEYS else pytest.mark.slow) for name in BUILT_IN]
 LISTS: dict[str, tuple[Any, Any]] = {
     "lr": (0.01, 0.03), "beta1": (0.9, 0.5), "beta2": (0.98, 0.9), "momentum": (0.9, 0.3), "eps": (1e-8, 1e-6),
     "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1),
@@ -65,7 +66,7 @@ def test_per_worker_list_is_rejected_for_custom_optimizers(name: str) -> None:
         compose_config(["topology=packed4_awc", f"optim={name}", "optim.lr=[0.1,0.1,0.1,0.1]"])
 
 
-@pytest.mark.parametrize("name", BUILT_IN)
+@pytest.mark.parametrize("name", CASES)
 def test_identity_mixing_matches_independent_runs(name: str) -> None:
     lists, optim = per_worker_settings(name), optim_config(name)
     both = replace(optim, **lists)
@@ -78,7 +79,7 @@ def test_identity_mixing_matches_independent_runs(name: str) -> None:
         assert_same_weights(packed.worker_weights(lane), solo)
 
 
-@pytest.mark.parametrize("name", BUILT_IN)
+@pytest.mark.parametrize("name", CASES)
 def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
     optim = optim_config(name)
     packed, other = (
