@@ -29,6 +29,7 @@ class Outcome:
     diverged: Mapping[int, str] = field(default_factory=dict)
     communication: Communication | None = None
     seconds: tuple[float, float] | None = None
+    num_targets: int | None = None
 
 
 def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> Outcome:

@@ -37,7 +37,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, list_keys_to_unset
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, REVISION_KEY, TOKENIZER_KEY, list_keys_to_unset
 from llama_c4.config.validation.validate import TreeValidator
 from llama_c4.log import get_logger
 
@@ -72,6 +72,8 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     _unset_replaced_defaults(config, values, explicit)
     complete_custom_sections(config, explicit=explicit)
     chosen, selected = find_user_choices(values, hydra)
+    if values.get("data.padded_rows") and not explicit & {TOKENIZER_KEY, REVISION_KEY}:
+        chosen.discard(TOKENIZER_KEY)  # it comes from a built-in experiment, whose vocabulary size must be kept
     chosen |= explicit
     given = flatten_keys(resolve_settings(config, sections)[0])
     inherited = apply_source_defaults(
