@@ -55,11 +55,13 @@ def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaig
     assert tree["cost"]["runs"] == 12 and tree["cost"]["targets"] == 11 * 1000 + 400
 
 
+@pytest.mark.slow
 def test_the_cost_counts_runs_that_failed(campaign: Campaign) -> None:
     cost = compute_cost(read_results(campaign)[:1])
     assert (cost.runs, cost.targets, round(3600 * cost.training_hours)) == (6, 5400, 8)
 
 
+@pytest.mark.slow
 def test_the_printed_ranking_explains_ties_and_missing_runs(
     campaign: Campaign, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -79,6 +81,7 @@ def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFi
     assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
 
 
+@pytest.mark.slow
 def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
     assert resume(campaign.folder) == 1  # a diverged run is not rerun
     lines = capsys.readouterr().out.splitlines()
@@ -144,6 +147,7 @@ def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tm
         write_campaign_report(tmp_path / "c", tmp_path / "page.html")
 
 
+@pytest.mark.slow
 def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: Campaign) -> None:
     collect(campaign.folder)
     assert len(list((campaign.folder / "presets").glob("*.yaml"))) == 5

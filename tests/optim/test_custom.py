@@ -58,6 +58,7 @@ COUNTING = f"{__name__}.Counting"
 NADAM = "torch.optim.NAdam"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("class_path", "overrides", "fragments"),
     [

@@ -29,6 +29,7 @@ def test_cpu_candidates_interleave_and_gpu_candidates_run_in_sequence(device: st
     assert results == {name: {"status": "measured", "name": name} for name in "AB"}
 
 
+@pytest.mark.slow
 def test_failed_candidate_is_classified_and_others_continue(tmp_path: Path) -> None:
     healthy = partial(candidates.note, "A", "cpu", tmp_path / "notes")
     results = run_interleaved({"diverging": candidates.diverge, "killed": candidates.die, "sound": healthy})

@@ -377,6 +377,7 @@ def test_outcome_reports_phase_mixing_strength_and_consensus_distance() -> None:
 # --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw(window=3)])
 @pytest.mark.parametrize("stop", [0, 1, 2, 3])

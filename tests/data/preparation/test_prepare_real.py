@@ -51,6 +51,7 @@ def cache(data: C4FilesConfig) -> TokenCache:
     return prepare_cache(data)
 
 
+@pytest.mark.slow
 def test_c4_sample_token_count_matches_sentencepiece(cache: TokenCache) -> None:
     assert cache.train.num_tokens == 526_309 + 494_735 + 1_900  # one EOS for each document
     assert cache.validation.num_tokens == 43_476 + 100

@@ -132,6 +132,7 @@ def assert_rejected_early(outcome: Outcome, *fragments: str) -> None:
     assert outcome["calls"] < 2_000_000, outcome
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_invalid_setting_is_rejected_early_with_one_message(mistake: str, outcomes: dict[str, Outcome]) -> None:
     _, *fragments = MISTAKES[mistake]

@@ -60,6 +60,7 @@ def test_sigterm_stops_a_pack_and_the_same_command_resumes_it(
         assert records(tmp_path / "packed" / name) == records(tmp_path / "whole" / name)
 
 
+@pytest.mark.slow
 def test_unknown_launcher_is_rejected(micro_cache: Path, tmp_path: Path, train: Command) -> None:
     rejected = train("-m", "hydra/launcher=unknown", *sweep(micro_cache, tmp_path, "optim.lr=1e-3,2e-3"))
     assert rejected.returncode == 2

@@ -164,6 +164,7 @@ def test_packed_jobs_reject_settings_that_one_process_cannot_share(lab, override
     assert key in capsys.readouterr().err and not Path("runs").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [[], ["-m", "hydra/launcher=debug"]], ids=["single", "submitted"])
 @pytest.mark.parametrize(
     "overrides",

@@ -72,6 +72,7 @@ def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) ->
     assert render_svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE_LAYOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 @pytest.mark.parametrize("updates", [0, 1, 2])
 def test_run_with_few_or_no_updates_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
