@@ -86,7 +86,8 @@ def check_train_py(words: list[str], run: Path) -> None:
     if "-m" not in words:
         compose_config(words)
         return
-    assert len(read_sweep([word for word in words if word != "-m"]).jobs) > 1
+    sweep = read_sweep([word for word in words if word != "-m"])
+    assert len(sweep.jobs) > 1 or sweep.launcher == "slurm"  # -m also submits a single run
 
 
 def check_llama_c4(words: list[str], run: Path) -> None:
@@ -165,7 +166,7 @@ def check(command: str, run: Path) -> None:
     words = shlex.split(re.sub(r"\$\{?(C4|TOKENIZER)\b\}?", lambda m: EXAMPLE_PATHS[m[1]], command), comments=True)
     while re.match(r"[A-Z_]+=", words[0]):  # skip environment assignments
         words.pop(0)
-    if words[0] == "torchrun":  # check only the program that it starts
+    if words[0] in ("torchrun", "srun"):  # check only the program that it starts
         words = ["python", *words[words.index("train.py") :]]
     programs = [program for program in CHECKS if words[: len(program.split())] == program.split()]
     assert programs, f"{command}: no check for this program; expected one of {', '.join(CHECKS)}"
