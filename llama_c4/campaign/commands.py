@@ -59,7 +59,7 @@ def run_campaign(
         folder: The campaign's folder; None means outputs/campaigns/NAME.
         rates: Throughputs for the cost forecast in tokens per second, as NUMBER or STAGE=NUMBER.
         dry_run: Print the forecast and the jobs without writing or submitting anything.
-        overrides: Config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
+        overrides: Run settings, config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
         outputs: The directory whose finished runs provide throughputs for the forecast.
     Returns:
         The exit code. If this process waited for the jobs, it is `EXIT_STOPPED` (75) if a job was stopped, or else 1 if
@@ -88,7 +88,7 @@ def run_campaign(
     ):
         show(line)
     rejections = cluster.check_stages(stages)
-    data_errors = [f"stages.{stage}: {message}" for stage, runs in candidates.items() for message in check_data(runs)]
+    data_errors = check_data([run for runs in candidates.values() for run in runs])
     if dry_run:
         print(_format_dry_run(definition, stages, candidates, folder))
         for line in (*rejections, *data_errors):

@@ -13,7 +13,7 @@ from typing import Any, cast
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.campaign.schema import CampaignDefinition
-from llama_c4.campaign.validation import check_rules, format_schema_error
+from llama_c4.campaign.validation import check_command_line, check_rules, format_schema_error
 from llama_c4.config.composition.search_path import CONFIG_DIR, split_config_dirs
 from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys
@@ -42,6 +42,17 @@ def find_and_load_definition(path: Path, config_dir_overrides: Sequence[str] = (
     definition = load_definition(find_definition(path, parsed.folders), check_size=True)
     config_dirs = (f"{CONFIG_DIR}={folder}" for folder in parsed.folders)
     return dataclasses.replace(cast("Any", definition), overrides=(*config_dirs, *definition.overrides))
+
+
+def add_overrides(definition: CampaignDefinition, overrides: Sequence[str]) -> CampaignDefinition:
+    """Apply command-line overrides to all runs. They take precedence over the file's top-level `overrides`.
+
+    Raises:
+        ConfigError: An override is malformed, or sets what a stage sets or varies.
+    """
+    if errors := dict.fromkeys(check_command_line(definition, tuple(overrides))):
+        raise ConfigError(*errors)
+    return dataclasses.replace(cast("Any", definition), overrides=(*definition.overrides, *overrides))
 
 
 def find_definition(path: Path, config_dirs: Sequence[Path] = ()) -> Path:

@@ -339,8 +339,7 @@ def _collect_errors(check: Callable[[], object]) -> list[str]:
 
 def _check_shared_resources(workload: Workload, stage_forecasts: Sequence[Forecast], free_bytes: int) -> Iterator[str]:
     """Check the token caches, the disk space, the launcher's limits and the time limits."""
-    for runs in workload.runs.values():
-        yield from check_data(runs)
+    yield from check_data([run for runs in workload.runs.values() for run in runs])
     # `working_bytes`: temporary disk space that a run needs while it trains.
     required_bytes = sum(f.disk_bytes for f in stage_forecasts) + max(f.working_bytes for f in stage_forecasts)
     if required_bytes > free_bytes:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from llama_c4.campaign.candidates import CandidateRun, compose_candidates
-from llama_c4.campaign.definition import find_and_load_definition
+from llama_c4.campaign.definition import add_overrides, find_and_load_definition
 from llama_c4.campaign.driver import build_stages
 from llama_c4.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.config.composition.hydra_compose import compose_hydra
@@ -83,7 +83,8 @@ def configure_campaign(
 
     Args:
         file: A campaign file, or the name of a built-in campaign.
-        overrides: Config folders, the launcher, its settings and Hydra's job settings, from the command line.
+        overrides: Run settings, config folders, the launcher, its settings and Hydra's job settings, from the command
+            line.
         outputs: The root output directory.
         folder: The campaign's folder; None means `outputs/campaigns/NAME`.
         on: The launcher given with `--on`, if any.
@@ -93,11 +94,7 @@ def configure_campaign(
     """
     job_settings = [override for override in overrides if is_job_setting(parse_key(override))]
     overrides, run_overrides = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
-    if run_overrides:
-        raise ConfigError(
-            f"{run_overrides[0]}: a campaign's runs are defined by its file. Add it to `overrides` there."
-        )
-    definition = find_and_load_definition(file, split_config_dirs(overrides)[0])
+    definition = add_overrides(find_and_load_definition(file, split_config_dirs(overrides)[0]), run_overrides)
     folder = folder or outputs / "campaigns" / definition.name
     launcher_choice = [override for override in overrides if parse_key(override) == LAUNCHER_GROUP]
     job_settings += list_custom_groups(overrides)
@@ -160,7 +157,7 @@ def _merge_resources(
     selection_layer = {field: setting for field, setting in training_layer.items() if not _is_training_only(field)}
     if (srun_args := selection_layer.get("srun_args")) and isinstance(srun_args.value, list):
         selection_layer["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
-    if list_gpu_requests(training_layer):
+    if any(map(list_gpu_requests, layers.values())):
         selection_layer |= read_layer(backend, {"gpus": 0}, "select_resources.")
     layers[SELECTION_JOB_PREFIX] = merge_layers(
         selection_layer, read_layer(backend, definition.select_resources, "select_resources.")

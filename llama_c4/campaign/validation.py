@@ -62,6 +62,20 @@ def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
         yield from _check_stage(campaign, name)
 
 
+def check_command_line(campaign: CampaignDefinition, overrides: tuple[str, ...]) -> Iterator[str]:
+    """Yield an error for each command-line override that cannot apply to all runs of a campaign."""
+    parsed = read_overrides(overrides)
+    yield from parsed.errors
+    yield from _check_overrides("command line", overrides)
+    for key, override in (*parsed.choices.items(), *parsed.values.items()):
+        for name, stage in campaign.stages.items():
+            fixed = read_overrides(stage.overrides)
+            if key in stage.axes or key in fixed.values or key in fixed.choices:
+                place = f"stages.{name}.{'axes' if key in stage.axes else 'overrides'}"
+                yield f"{override.text}: {place} sets {key}. Remove the override, or edit a copy of the campaign file."
+                break
+
+
 def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
     stage, key = campaign.stages[name], f"stages.{name}"
     if not _NAME_PATTERN.fullmatch(name) or name.startswith(SELECTION_JOB_PREFIX):

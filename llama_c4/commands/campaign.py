@@ -23,8 +23,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         "rest",
         nargs="*",
         metavar="OVERRIDE",
-        help="hydra/launcher=NAME selects the launcher; hydra.launcher.KEY=VALUE overrides the file's resources; "
-        "run.code_change=accept accepts an edit of your code",
+        help="KEY=VALUE applies to all runs; hydra/launcher=NAME selects the launcher; hydra.launcher.KEY=VALUE "
+        "overrides the file's resources; run.code_change=accept accepts an edit of your code",
     )
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)

@@ -97,12 +97,38 @@ def test_an_experiment_of_the_campaign_can_select_the_launcher():
         (["hydra/launcher=packed"], "hydra/launcher=packed"),
         (["hydra/launcher=submitit_local", "hydra.launcher.qos=a"], "hydra.launcher.qos=a"),
         (["hydra/launcher=ours", "hydra.sweep.dir=a"], "hydra.sweep.dir=a"),
-        (["hydra/launcher=ours", "optim.lr=1"], "optim.lr=1"),
+        (["hydra/launcher=ours", "optim.lr=1"], "optim.lr=1: stages.a.axes"),
+        (["hydra/launcher=ours", "runtime.seed=3"], "runtime.seed=3"),
+        (["hydra/launcher=ours", "run.name=a"], "run.name=a"),
+        (["hydra/launcher=ours", "optim.beta1=0.8,0.9"], "optim.beta1=0.8,0.9"),
     ],
 )
 def test_overrides_without_effect_are_rejected(overrides, key):
     with pytest.raises(ConfigError, match=key):
         configure(*overrides)
+
+
+@pytest.mark.slow
+def test_command_line_overrides_apply_to_all_runs_and_are_stored():
+    write_config("study", CAMPAIGN + "overrides: [optim.beta1=0.5, optim.beta2=0.5]")
+    definition, folder, on, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.7")
+    optims = [run.config.optim for runs in candidates.values() for run in runs]
+    assert len(optims) == 4 and {(optim.beta1, optim.beta2) for optim in optims} == {(0.7, 0.5)}
+    assert set_up_campaign(definition, candidates, folder, on=on).definition.overrides[-1] == "optim.beta1=0.7"
+    definition, folder, on, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.8")
+    with pytest.raises(ConfigError, match=r"optim\.beta1=0\.7"):
+        set_up_campaign(definition, candidates, folder, on=on)
+
+
+def test_the_command_line_cannot_replace_a_setting_of_a_stage():
+    write_config("study", CAMPAIGN.replace("b: {", "b: {overrides: [model=50m], "))
+    with pytest.raises(ConfigError, match=r"model=tiny: stages\.b\.overrides"):
+        configure("hydra/launcher=ours", "model=tiny")
+
+
+@pytest.mark.slow
+def test_selection_jobs_are_cpu_jobs_if_the_file_sets_the_gpus():
+    assert [stage.resources.num_gpus for stage in configure("hydra/launcher=submitit_slurm").stages] == [None, 0, 2]
 
 
 @pytest.mark.slow
