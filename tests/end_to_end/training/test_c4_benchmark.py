@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import signal
 from pathlib import Path
 from typing import Any
@@ -148,6 +149,8 @@ def test_t5_rows_match_the_library_and_the_run_is_evaluated_and_exported(tmp_pat
     try:
         file = hf_hub_download("google-t5/t5-small", "tokenizer.json")
     except OSError:
+        if os.environ.get("REQUIRE_HUB") == "1":
+            raise
         pytest.skip("the Hugging Face Hub is unreachable")
     assert main(["prepare", *overrides]) == main(["train", *overrides]) == 0
     cache, library = TokenCache.open(tmp_path / "cache"), tokenizers.Tokenizer.from_file(file)
