@@ -14,3 +14,5 @@ tie_embeddings: true
 qk_norm: false
 rope_scaling: null
 scale_residual_init: true
+embedding_init_std: null
+head_init_std: null

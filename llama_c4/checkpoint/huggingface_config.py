@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from llama_c4.config.architecture import get_head_size, get_num_kv_heads
+from llama_c4.config.architecture import INIT_FIELDS, get_head_size, get_num_kv_heads
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
@@ -70,7 +70,7 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     defaults = {
         key.removeprefix("model."): default
         for key, default in get_legacy_defaults().items()  # values from before each option existed, i.e. a plain Llama
-        if key.startswith("model.") and key != "model.scale_residual_init"  # the initialization does not matter here
+        if key.startswith("model.") and key.removeprefix("model.") not in INIT_FIELDS
     }
     values = {name: getattr(config, name) for name in defaults if name.partition(".")[0] not in _EXPORTED_OPTIONS}
     unsupported = [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]

@@ -7,6 +7,9 @@ from collections.abc import Iterator
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
 
+INIT_FIELDS = ("init_std", "scale_residual_init", "embedding_init_std", "head_init_std")
+"""The settings of a Llama that affect only its initial weights."""
+
 
 def get_document_token(model: ModelConfig) -> int | None:
     """Return the id of the token that separates documents for attention masking, or None without document masking."""

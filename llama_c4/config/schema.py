@@ -161,6 +161,11 @@ class LlamaConfig:
     """RoPE scaling. null uses the frequencies of rope_theta unchanged."""
     scale_residual_init: bool = recipe(before=True, default=True)
     """Initialize the residual projections with init_std / sqrt(2 num_layers). false uses init_std for all matrices."""
+    embedding_init_std: float | None = recipe(gt=0, before=None, default=None)
+    """Standard deviation of the initial embedding. null uses init_std."""
+    head_init_std: float | None = recipe(ge=0, before=None, default=None)
+    """Standard deviation of the initial output head, which needs tie_embeddings=false. 0 starts with uniform
+    predictions. null uses init_std."""
 
 
 @frozen

@@ -249,18 +249,21 @@ def init_weights(model: Llama, seed: int | None) -> None:
     """Initialize all parameters in place, from a seed or else from torch's global generator.
 
     Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
-    residual projections if `scale_residual_init` is set. Norm scales are 1. Weights are drawn in float32 on CPU, one
-    parameter at a time, so they do not depend on device or dtype.
+    residual projections if `scale_residual_init` is set. `embedding_init_std` and `head_init_std` replace `init_std`
+    for their matrices. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do not
+    depend on device or dtype.
     """
     config, rng = model.config, None if seed is None else make_generator(seed, "initial weights")
+    custom_stds = {"embedding.weight": config.embedding_init_std, "lm_head.weight": config.head_init_std}
     for name, parameter in model.named_parameters():
         if parameter.dim() == 1:
             parameter.fill_(1.0)
             continue
         is_scaled = config.scale_residual_init and name.endswith(RESIDUAL_PROJECTIONS)
         depth_scale = math.sqrt(2 * config.num_layers) if is_scaled else 1.0
+        std = custom_stds.get(name)
         values = torch.empty(parameter.shape, dtype=torch.float32, device="cpu")
-        parameter.copy_(values.normal_(0.0, config.init_std / depth_scale, generator=rng))
+        parameter.copy_(values.normal_(0.0, config.init_std / depth_scale if std is None else std, generator=rng))
 
 
 def build_llama_config(**settings: Any) -> LlamaConfig:

@@ -79,7 +79,7 @@ def test_every_choice_makes_a_valid_configuration(group: str, choice: str) -> No
 def test_schema_sections_match_the_config_groups() -> None:
     not_chosen = set(get_fields(RunConfig)) - set(group_choices())
     not_in_schema = set(group_choices()) - set(get_fields(RunConfig))
-    assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "logger", "experiment", "sweep", "control"})
+    assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "logger", "recipe", "experiment", "sweep", "control"})
 
 
 def test_the_three_kinds_partition_the_settings() -> None:
@@ -113,6 +113,6 @@ def test_schema_has_no_default_values() -> None:
     counted = {"num_parameters", "num_embedding_parameters"}
     optional -= {"share_trunk", "init_from", "branch_from", "source_digest"}
     optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
-    optional -= {"scale_residual_init", "zero_based", "padded_rows"}
+    optional -= {"scale_residual_init", "embedding_init_std", "head_init_std", "zero_based", "padded_rows"}
     optional -= {"local_steps", "outer", "timeout_minutes", "sync_every"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

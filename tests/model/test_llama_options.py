@@ -270,6 +270,16 @@ def test_untying_and_qk_norm_keep_the_other_initial_weights() -> None:
     assert extended["lm_head.weight"].std() == pytest.approx(0.2, rel=0.15)  # init_std, from 408 samples
 
 
+def test_embedding_and_head_have_their_own_initial_std() -> None:
+    plain = build_model(configure(tie_embeddings=False), seed=0).state_dict()
+    model = build_model(configure(tie_embeddings=False, embedding_init_std=1.0, head_init_std=0.0), seed=0)
+    weights = model.state_dict()
+    torch.testing.assert_close(weights.pop("embedding.weight"), plain["embedding.weight"] / 0.2)
+    assert not weights.pop("lm_head.weight").any()
+    assert all(torch.equal(tensor, plain[name]) for name, tensor in weights.items())
+    assert model.loss_sum(TOKENS, TARGETS).item() == pytest.approx(TOKENS.numel() * math.log(model.config.vocab_size))
+
+
 @pytest.mark.parametrize(
     "edit",
     [

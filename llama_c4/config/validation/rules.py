@@ -115,6 +115,11 @@ def check_attention(config: RunConfig) -> Iterator[str]:
             )
         return
     yield from check_attention_settings(model)
+    if model.tie_embeddings and model.head_init_std is not None:
+        yield (
+            f"model.head_init_std={model.head_init_std}: has no effect with model.tie_embeddings=true, where the head "
+            "is the embedding. Set model.tie_embeddings=false or model.head_init_std=null."
+        )
     length, windows = model.context_length, model.window_blocks
     if model.document_end is not None and model.document_end >= model.vocab_size:
         yield (

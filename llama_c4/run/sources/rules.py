@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.checkpoint.origin import Origin
+from llama_c4.config.architecture import INIT_FIELDS
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
 from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, LlamaConfig, ModelConfig, RunConfig
@@ -18,8 +19,8 @@ from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.training_plan import TrainingPlan
 
 _FREE_MODEL_FIELDS = (
-    "context_length", "init_std", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin",
-    "segment_cap", "window_blocks", "short_window", "long_window", "scale_residual_init",
+    "context_length", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin", "segment_cap",
+    "window_blocks", "short_window", "long_window", *INIT_FIELDS,
 )  # fmt: skip
 """The model settings that change no tensor, so they may differ from the source's."""
 _OPTIMIZER_STATE = "the optimizer state would be meaningless"
