@@ -21,6 +21,7 @@ defaults:
   - callbacks: none
   - runtime: auto
   - _self_
+  - recipe: published
   - experiment: null
   - sweep: null
   - control: none

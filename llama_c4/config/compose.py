@@ -62,6 +62,7 @@ PATH_KEYS = (
 # Config group → prefixes of the keys that its files can set. Any other group sets only keys of its own section.
 _GROUP_PREFIXES = {
     "loader": ("data.",),
+    "recipe": ("model.", "optim.", "lr_schedule."),
     "experiment": ("",),
     "sweep": ("",),
     "topology": ("topology.", "training."),

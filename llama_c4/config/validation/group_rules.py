@@ -6,12 +6,17 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
+from llama_c4.config.composition.custom_sections import list_built_in_values
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import list_nested_targets
 from llama_c4.config.param_groups import list_roles
 from llama_c4.config.schema import (
+    AnvilConfig,
     CustomOptimConfig,
+    LlamaConfig,
     MomentumConfig,
+    MuonConfig,
+    NorMuonConfig,
     OptimConfig,
     PackedConfig,
     ParamGroupConfig,
@@ -39,6 +44,7 @@ BUILT_IN_OPTIONS: dict[str, tuple[str, Callable[[Any], bool]]] = {
 
 def check_param_groups(config: RunConfig) -> Iterator[str]:
     optim, topology = config.optim, config.topology
+    yield from _check_embedding_ratio(config)
     has_role_groups = any(group.pattern is None for group in optim.groups.values())
     for name, group in optim.groups.items():
         key = f"optim.groups.{name}"
@@ -66,6 +72,25 @@ def check_param_groups(config: RunConfig) -> Iterator[str]:
                 f"{key}.lr={group.lr:g}: packed workers (topology.name={topology.name}) derive it from their own "
                 f"learning rate, but optim.lr={format_value(optim.lr)}. Set optim.lr above 0, or select topology=sync."
             )
+
+
+def _check_embedding_ratio(config: RunConfig) -> Iterator[str]:
+    """Reject a custom `optim.embedding.lr_ratio` if groups set the rates of all the tensors that it applies to."""
+    optim, model, key = config.optim, config.model, "optim.embedding.lr_ratio"
+    if not isinstance(optim, MuonConfig | NorMuonConfig | AnvilConfig) or not isinstance(model, LlamaConfig):
+        return
+    if not optim.groups or any(group.pattern is not None for group in optim.groups.values()):
+        return
+    rate_keys = {
+        role: f"optim.groups.{name}.{'lr_ratio' if group.lr is None else 'lr'}"
+        for name, group in optim.groups.items()
+        for role in list_roles(name, group)
+        if (group.lr, group.lr_ratio) != (None, None)
+    }
+    roles, value = ["embedding"] if model.tie_embeddings else ["embedding", "head"], optim.embedding.lr_ratio
+    if rate_keys.keys() >= set(roles) and (key, format_value(value)) not in list_built_in_values("optim"):
+        replacements = " and ".join(dict.fromkeys(rate_keys[role] for role in roles))
+        yield f"{key}={format_value(value)} has no effect with {replacements}. Remove it, and set the rate there."
 
 
 def _check_options(key: str, group: ParamGroupConfig, optim: OptimConfig) -> Iterator[str]:

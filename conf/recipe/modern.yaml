@@ -1,0 +1,16 @@
+# @package _global_
+# Muon, linear decay and an untied head, for the built-in Llama. The values were tuned at 0.17 million parameters and 20
+# targets per parameter. They are UNTUNED for 20m and all larger sizes; see docs/recipe.md.
+defaults:
+  - override /optim: muon_modern
+  - override /lr_schedule: linear_modern
+
+model:
+  tie_embeddings: false
+  embedding_init_std: 1.0
+  head_init_std: 0.0
+# These rates suit the initial scales above, so they stay when you select another optimizer.
+optim:
+  groups:
+    embedding: {lr: 0.3, weight_decay: 0.0}
+    head: {lr: 0.004}
