@@ -13,7 +13,14 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.estimate import build_plan_without_schedule_checks
-from llama_c4.studies.scaling.observations import BUDGET_KEYS, Observation, Target, parse_positive, select_settings
+from llama_c4.studies.scaling.observations import (
+    BUDGET_KEYS,
+    Observation,
+    Target,
+    count_parameters,
+    parse_positive,
+    select_settings,
+)
 from llama_c4.studies.scaling.prediction import select_inputs, select_recipes
 
 _COUNT_KEYS = ("parameters", "tokens")
@@ -26,11 +33,12 @@ _SHAPE_KEYS = tuple(
 def build_target(config: RunConfig) -> Target:
     """Describe a planned run. Its `recipe` is empty, because that depends on the other runs."""
     plan = build_plan_without_schedule_checks(config)
+    settings = select_settings(flatten_keys(dataclasses.asdict(cast("Any", config))))
     return Target(
         recipe={},
-        parameters=num_parameters(config.model),
+        parameters=count_parameters(num_parameters(config.model), settings),
         tokens=plan.total_blocks * plan.context_length,
-        settings=select_settings(flatten_keys(dataclasses.asdict(cast("Any", config)))),
+        settings=settings,
     )
 
 
@@ -61,12 +69,19 @@ def parse_targets(arguments: Sequence[str], observations: Sequence[Observation])
         if is_counts:
             parameters = counts.get("parameters", run.parameters)
             tokens = counts.get("tokens", round(parameters * run.tokens / run.parameters))
-            return Target(recipe=run.recipe, parameters=parameters, tokens=tokens, settings=run.settings)
+            return Target(
+                recipe=run.recipe,
+                parameters=parameters,
+                tokens=tokens,
+                settings=run.settings,
+                short_label=run.short_label,
+            )
         target = build_target(_apply_overrides(run, arguments))
         # The recipe is carried over; a model preset would otherwise replace its learning rate and batch size.
         model = {key: value for key, value in target.settings.items() if key.startswith("model.")}
         recipe = {key: model.get(key, value) for key, value in run.recipe.items()}
-        return dataclasses.replace(target, recipe=recipe, settings={**run.settings, **model})
+        short_label = run.short_label if recipe == run.recipe else ""
+        return dataclasses.replace(target, recipe=recipe, settings={**run.settings, **model}, short_label=short_label)
 
     size = resize(largest)
     inputs = select_inputs(observations, size.parameters, size.tokens)

@@ -47,6 +47,9 @@ def run(args: Namespace) -> int:
     from llama_c4.results.run_summary import merge_runs, scan
     from llama_c4.studies.scaling.observations import observe_runs, observe_table
 
+    for arg in args.rest:
+        if re.match(r"(parameters|tokens|model|training)[\w.]*=", arg) and not Path(arg).exists():
+            raise ConfigError(f"{arg}: expected a folder or a table. To predict this target, use --predict {arg}.")
     paths = [resolve_run_path(arg) for arg in args.rest]
     if args.record and not args.predict:
         raise ConfigError("--record: needs a target. Add one, such as --predict model=90m.")
@@ -113,7 +116,7 @@ def _print_scores(args: Namespace, paths: Sequence[Path], observations: Sequence
     else:
         largest = max(observations, key=lambda run: (run.parameters, run.tokens, -run.loss))
         reason = predict(observations, largest).reason
-        sections = [f"No back-test, which needs three sizes or budgets. For the largest run, {reason}."]
+        sections = [f"No back-test, which needs three sizes or budgets. Among the runs below the largest, {reason}."]
     for record in records:
         sections += [f"Prediction {output.describe_record(record)}", output.format_scores(record.scores)]
     print(*sections, output.CAVEAT if scores or records else "Predict a larger run with --predict.", sep="\n\n")

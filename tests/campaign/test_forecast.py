@@ -11,6 +11,7 @@ from llama_c4.campaign.select import select_slot
 from llama_c4.campaign.targets import build_target
 from llama_c4.commands.main import main
 from llama_c4.config.identity import run_folder
+from llama_c4.model.accounting import num_parameters
 from tests.campaign import slots
 from tests.campaign.conftest import run_through
 from tests.campaign.published import LOSSES
@@ -25,10 +26,10 @@ def replay(definition, folder, fate):
     def write_sized_run(config, end):
         write_run(config, end)
         target = build_target(config)
-        (run_folder(config) / "environment.json").write_text(json.dumps({"parameters": target.parameters}))
+        (run_folder(config) / "environment.json").write_text(json.dumps({"parameters": num_parameters(config.model)}))
         for path in (run_folder(config) / name for name in ("status.json", "result.json")):
             if path.exists():
-                sizes = {"num_parameters": target.parameters, "total_targets": target.tokens}
+                sizes = {"num_parameters": num_parameters(config.model), "total_targets": target.tokens}
                 path.write_text(json.dumps(json.loads(path.read_text()) | sizes))
 
     with pytest.MonkeyPatch.context() as patch:
@@ -81,6 +82,25 @@ def test_the_command_predicts_a_preset_from_the_smaller_stages(finished, run):
     assert "3.065, 95% prediction interval [3.017, 3.114]" in output
     assert "already started" in run("scaling", finished, "--predict", "model=90m", "--record", code=2)
     assert "not comparable" in run("scaling", finished, "--predict", "model=90m", "model.context_length=512", code=2)
+
+
+def test_an_untied_recipe_with_parameter_groups_is_predicted_and_scored(tmp_path, run):
+    stages = {size: {"overrides": [f"model={size}"], "promote": {"top": 2}} for size in ("20m", "50m")}
+    stages["20m"]["axes"] = {"recipe": ["published", "modern"]}
+    tree = {"name": "c", "seeds": [1], "stages": stages | {"90m": {"overrides": ["model=90m"]}}}
+
+    def loss(config, stage, attempts):
+        return {"20m": 3.6, "50m": 3.3, "90m": 3.1}[stage] - 0.1 * (config.optim.name == "muon")
+
+    folder = replay(parse_definition(tree, source=tmp_path), tmp_path / "c", loss)
+    recorded = json.loads(run("scaling", folder, "--json"))["records"][-1]["predictions"]
+    requested = json.loads(run("scaling", folder, "--predict", "model=90m", "--json"))["predictions"]
+    for predictions in (recorded, requested):
+        modern, published = sorted(predictions, key=lambda prediction: prediction["observed"])
+        assert (modern["observed"], published["observed"]) == pytest.approx((3.0, 3.1))
+        assert modern["loss"] == pytest.approx(published["loss"] - 0.1, abs=0.01)
+        assert modern["parameters"] == published["parameters"] and len(modern["recipe"]) < 60
+        assert not any("optim.groups" in warning for warning in published["warnings"])
 
 
 def test_a_repeated_selection_keeps_the_first_prediction(promoted):

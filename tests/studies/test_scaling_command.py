@@ -34,6 +34,10 @@ def test_a_table_gives_the_worked_value(scaling):
     assert "95% prediction interval [2.929, 3.124]" in scaling(ROWS, *TARGET[:2])
 
 
+def test_a_target_without_the_option_gets_a_hint(scaling):
+    assert "--predict parameters=1B" in scaling(ROWS, "parameters=1B", code=2)
+
+
 def test_toy_sizes_are_uncalibrated(scaling):
     output = scaling(["a,150k,3M,5", "a,300k,6M,4.6"], "--predict", "parameters=0.7M")
     assert "uncalibrated prediction interval" in output

@@ -16,7 +16,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.results.corpus import is_corpus_key
 from llama_c4.results.final_losses import group_by_recipe
-from llama_c4.results.labels import find_differing_keys, is_recipe_key
+from llama_c4.results.labels import build_run_labels, find_differing_keys, is_recipe_key
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.studies.loss_table.columns import find_columns, is_known_column, normalize
 from llama_c4.studies.loss_table.options import TableOptions
@@ -32,6 +32,7 @@ _HEADINGS = {
     "tokens": r"(training )?(total |num |n )?(tokens|targets)",
     "lr": r"(optim )?lr|learning rate",
 }
+_MAX_LISTED_KEYS = 6
 _SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 
 Settings = Mapping[str, Any]
@@ -43,19 +44,22 @@ class Target:
 
     Attributes:
         recipe: The settings that distinguish this recipe from the others, at any size.
+        parameters: For a Llama, the count without an untied head; see `count_parameters`.
         settings: All settings that affect the result; empty for a row of a table.
+        short_label: Replaces the list of settings in `label`, if recipes differ in many settings.
     """
 
     recipe: Settings
     parameters: int
     tokens: int
     settings: Settings = field(default_factory=dict)
+    short_label: str = ""
 
     @property
     def label(self) -> str:
         """The recipe as text, such as `lr=0.001 beta2=0.99`."""
         names = [key.rpartition(".")[2] for key in self.recipe]
-        return " ".join(
+        return self.short_label or " ".join(
             key if value is ... else f"{name if names.count(name) == 1 and name != 'name' else key}={value}"
             for name, (key, value) in zip(names, self.recipe.items(), strict=True)
         )
@@ -98,10 +102,22 @@ def select_settings(settings: Settings) -> dict[str, Any]:
     selected = {
         key: value
         for key, value in complete.items()
-        if is_recipe_key(key) or is_corpus_key(key) or key == "evaluation.context_length"
+        if (is_recipe_key(key) or is_corpus_key(key) or key == "evaluation.context_length")
+        # A planned run lists the unset options of a parameter group, but a finished run's summary omits them.
+        and not (key.startswith("optim.groups.") and ".init_args." not in key and value in (None, {}))
     }
     # Use the values as a record stores them, so that they compare equal after reading: no tuples and no infinity.
     return dict(json.loads(json.dumps(selected, default=str), parse_constant=str))
+
+
+def count_parameters(total: int, settings: Settings) -> int:
+    """Subtract a Llama's untied head from a run's parameters.
+
+    `training.tokens_per_parameter` does not count the head either. With it, D/N would differ between the sizes.
+    """
+    if settings.get("model.name") != "llama" or settings.get("model.tie_embeddings", True):
+        return total
+    return total - int(settings["model.vocab_size"] * settings["model.hidden_size"])
 
 
 def is_size_setting(key: str, value: Any) -> bool:
@@ -122,14 +138,18 @@ def assign_recipes(targets: Sequence[T]) -> list[T]:
             groups.setdefault(size, []).append(target.settings)
     varying = {key for group in groups.values() for key in find_differing_keys(group)} - set(BUDGET_KEYS)
     keys = sorted(varying, key=lambda key: (key != LR_KEY, key))
+    recipes = [{key: target.settings[key] for key in keys if key in target.settings} for target in targets]
+    labels = build_run_labels(recipes) if len(keys) > _MAX_LISTED_KEYS else []
+    if len(set(labels)) != len(set(map(repr, recipes))):  # labels identify recipes, so they must be distinct
+        labels = [""] * len(targets)
     return [
-        dataclasses.replace(target, recipe={key: target.settings[key] for key in keys if key in target.settings})
-        for target in targets
+        dataclasses.replace(target, recipe=recipe, short_label=label)
+        for target, recipe, label in zip(targets, recipes, labels, strict=True)
     ]
 
 
 def observe_runs(runs: Iterable[RunSummary]) -> list[Observation]:
-    """Collect the runs that have a final loss or diverged. Sizes are total parameter counts."""
+    """Collect the runs that have a final loss or diverged."""
     observations = []
     for group in group_by_recipe([run for run in runs if run.num_parameters and run.total_targets]):
         run = group.runs[0]
@@ -137,7 +157,7 @@ def observe_runs(runs: Iterable[RunSummary]) -> list[Observation]:
             observations.append(
                 Observation(
                     recipe={},
-                    parameters=run.num_parameters or 0,
+                    parameters=count_parameters(run.num_parameters or 0, run.settings),
                     tokens=run.total_targets or 0,
                     settings=select_settings(run.settings),
                     lr=run.lr if isinstance(run.lr, (int, float)) and run.lr > 0 else None,

@@ -249,10 +249,11 @@ def _add_loss(prediction: Prediction, inputs: Sequence[Observation], target: Tar
 
 def _describe_changes(inputs: Sequence[Observation], target: Target) -> list[str]:
     """Warn about settings other than the model and the budget that change between sizes."""
+    recipe_keys = {key for run in (*inputs, target) for key in run.recipe}
     keys = [
         key
         for key in find_differing_keys([run.settings for run in (*inputs, target)])
-        if key not in target.recipe and (key == _BATCH_KEY or key.startswith(("optim.", "lr_schedule.", "topology.")))
+        if key not in recipe_keys and (key == _BATCH_KEY or key.startswith(("optim.", "lr_schedule.", "topology.")))
     ]
     return [f"settings that change with the size are assumed to be tuned: {', '.join(keys[:5])}"] if keys else []
 

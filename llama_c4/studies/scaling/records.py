@@ -19,7 +19,7 @@ from llama_c4.runtime.atomic_io import make_folder, read_json, write_json
 from llama_c4.runtime.code_version import PACKAGE_DIR, read_git_state
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.stats.scaling import CONSTANTS
-from llama_c4.studies.scaling.observations import Observation
+from llama_c4.studies.scaling.observations import Observation, count_parameters
 from llama_c4.studies.scaling.prediction import Prediction, Score, has_size, score, select_inputs
 
 PREDICTIONS_FOLDER = "predictions"
@@ -44,7 +44,7 @@ def has_started(
 ) -> bool:
     """Check whether any run, finished or not, has the size and budget of a prediction."""
     sizes = [(run.parameters, run.tokens) for run in observations]
-    sizes += [(run.num_parameters or 0, run.total_targets or 0) for run in runs]
+    sizes += [(count_parameters(run.num_parameters or 0, run.settings), run.total_targets or 0) for run in runs]
     return any(has_size(prediction, *size) for prediction in predictions for size in sizes)
 
 
