@@ -14,7 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.validation import check_command_line, check_rules, format_schema_error
-from llama_c4.config.composition.search_path import CONFIG_DIR, split_config_dirs
+from llama_c4.config.composition.search_path import CONFIG_DIR
 from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
@@ -52,7 +52,10 @@ def add_overrides(definition: CampaignDefinition, overrides: Sequence[str]) -> C
     """
     if errors := dict.fromkeys(check_command_line(definition, tuple(overrides))):
         raise ConfigError(*errors)
-    return dataclasses.replace(cast("Any", definition), overrides=(*definition.overrides, *overrides))
+    # A budget in updates replaces the file's budget in tokens, as it replaces the budget of an experiment file.
+    unset = read_overrides(overrides).keys_to_unset
+    kept = [text for text in definition.overrides if text.partition("=")[0].lstrip("+") not in unset]
+    return dataclasses.replace(cast("Any", definition), overrides=(*kept, *overrides))
 
 
 def find_definition(path: Path, config_dirs: Sequence[Path] = ()) -> Path:
@@ -107,7 +110,10 @@ def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) ->
     old, new = flatten_keys(stored.to_dict()), flatten_keys(current.to_dict())
     # Ignore config directories: a new one may just add a launcher file, and the caller compares the composed runs.
     for settings in (old, new):
-        settings["overrides"] = split_config_dirs(settings.get("overrides", []))[1]
+        # Compare the overrides key by key, so that neither their order nor the spelling of a number matters.
+        parsed = read_overrides(settings.pop("overrides", []))
+        for override in (*parsed.choices.values(), *parsed.values.values(), *parsed.hydra):
+            settings[f"overrides: {override.key}"] = override.parse_value()
     keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES_KEY_PATTERN.match(key))
     changed = [key for key in keys if old.get(key) != new.get(key)]
     lines = [f"{key}: {_format_value(old, key)} → {_format_value(new, key)}" for key in changed]

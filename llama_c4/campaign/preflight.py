@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from llama_c4.campaign.definition import find_definition
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.config.compose import check_single_run, compose_config
 from llama_c4.config.composition.hydra_compose import compose_command
@@ -18,6 +19,7 @@ from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.legacy_presets import apply_legacy_presets
+from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.sweep import Job, merge_job_errors
 from llama_c4.launch.clusters import load_cluster
@@ -110,7 +112,7 @@ def run_preflight(
     """Print the cost forecast and run all checks.
 
     Args:
-        args: Overrides, or a campaign file.
+        args: Overrides, and optionally a campaign file.
         multirun: Treat the overrides as a sweep.
         on: The launcher of a campaign; None means this machine.
         rates: Throughputs in tokens per second, as NUMBER or STAGE=NUMBER.
@@ -122,7 +124,11 @@ def run_preflight(
     campaign_files = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
     overrides = [arg for arg in args if arg not in campaign_files]
     keys = map(parse_key, split_config_dirs(overrides)[1])
-    is_campaign = len(campaign_files) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
+    # Next to run overrides, an argument that names no campaign is an override without its value, such as `optim.lr`.
+    is_campaign = len(campaign_files) == 1 and (
+        all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
+        or _names_campaign(Path(campaign_files[0]), overrides)
+    )
     multirun = multirun or (not is_campaign and compose_command(args).is_multirun)
     if measure and (multirun or is_campaign):
         raise ConfigError("--measure: applies only to a single run. Remove it, or pass the overrides of one run.")
@@ -220,6 +226,14 @@ def _plan_sweep(overrides: Sequence[str]) -> Workload:
             for resources in launch
         ],
     )
+
+
+def _names_campaign(path: Path, overrides: Sequence[str]) -> bool:
+    try:
+        find_definition(path, read_overrides(overrides).folders)
+    except ConfigError:
+        return path.suffix in (".yaml", ".yml")
+    return True
 
 
 def _plan_campaign(file: Path, overrides: Sequence[str], on: str | None) -> Workload:

@@ -68,6 +68,8 @@ def check_command_line(campaign: CampaignDefinition, overrides: tuple[str, ...])
     yield from parsed.errors
     yield from _check_overrides("command line", overrides)
     for key, override in (*parsed.choices.items(), *parsed.values.items()):
+        if (field := key.partition(".")[0]) in get_fields(CampaignDefinition) and not override.prefix:
+            yield f"{override.text}: {field} is a key of the campaign file, not a run setting. Edit a copy of the file."
         for name, stage in campaign.stages.items():
             fixed = read_overrides(stage.overrides)
             if key in stage.axes or key in fixed.values or key in fixed.choices:

@@ -9,7 +9,7 @@ from llama_c4.launch.clusters import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_overrides(parser, f"{OVERRIDES_HELP}; or a campaign file and its launcher (default: local)")
+    add_overrides(parser, f"{OVERRIDES_HELP}; or a campaign file, its overrides and its launcher (default: local)")
     add_config_dir(parser)
     parser.add_argument("-m", "--multirun", action="store_true", help="check a sweep, as `train -m` would run it")
     parser.add_argument("--on", choices=CLUSTERS, help=f"{ON_HELP}; campaigns only")

@@ -100,6 +100,7 @@ def test_an_experiment_of_the_campaign_can_select_the_launcher():
         (["hydra/launcher=ours", "optim.lr=1"], "optim.lr=1: stages.a.axes"),
         (["hydra/launcher=ours", "runtime.seed=3"], "runtime.seed=3"),
         (["hydra/launcher=ours", "run.name=a"], "run.name=a"),
+        (["hydra/launcher=ours", "seeds=[1,2]"], "seeds is a key of the campaign file"),
         (["hydra/launcher=ours", "optim.beta1=0.8,0.9"], "optim.beta1=0.8,0.9"),
     ],
 )
@@ -116,8 +117,20 @@ def test_command_line_overrides_apply_to_all_runs_and_are_stored():
     assert len(optims) == 4 and {(optim.beta1, optim.beta2) for optim in optims} == {(0.7, 0.5)}
     assert set_up_campaign(definition, candidates, folder, on=on).definition.overrides[-1] == "optim.beta1=0.7"
     definition, folder, on, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.8")
-    with pytest.raises(ConfigError, match=r"optim\.beta1=0\.7"):
+    with pytest.raises(ConfigError, match=r"optim\.beta1: 0\.7 → 0\.8"):
         set_up_campaign(definition, candidates, folder, on=on)
+
+
+@pytest.mark.slow
+def test_a_budget_on_the_command_line_replaces_the_budget_of_the_file_in_any_unit():
+    write_config("study", CAMPAIGN + "overrides: [training.total_tokens=1e9]")
+    training = configure("hydra/launcher=ours", "training.total_updates=5000").candidates["b"][0].config.training
+    assert (training.total_tokens, training.total_updates) == (None, 5000)
+
+
+def test_preflight_applies_run_overrides_to_a_campaign(capsys):
+    assert main(["preflight", "--config-dir=lab", "study", "optim.lr=1"]) == 2
+    assert "optim.lr=1: stages.a.axes" in capsys.readouterr().err
 
 
 def test_the_command_line_cannot_replace_a_setting_of_a_stage():
