@@ -67,10 +67,10 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
             "run.name=null for a generated name."
         )
     if differences := _compare_architectures(config.model, parent.model):
-        raise ConfigError(
-            f"{subject}: the architecture differs (source → run): {', '.join(differences)}. Remove the settings that "
-            "select this model; the source provides them."
-        )
+        hint = "Remove the settings that select this model; the source provides them."
+        if differences == ["model.tie_embeddings: true → false"]:
+            hint += " recipe=modern unties the head; optim=muon_modern lr_schedule=linear_modern keeps it tied."
+        raise ConfigError(f"{subject}: the architecture differs (source → run): {', '.join(differences)}. {hint}")
     if origin.kind == "init":
         return
     if conflicts := list(_list_branch_conflicts(config, parent)):
