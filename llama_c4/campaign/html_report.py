@@ -22,6 +22,7 @@ from llama_c4.campaign.results import (
     write_results,
 )
 from llama_c4.campaign.significance import StageSignificance
+from llama_c4.campaign.summary_figure import render_summary_figure
 from llama_c4.campaign.tables import find_best_subset_loss, format_recipe, is_promoted
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, format_duration, quote_path
@@ -64,10 +65,10 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
         )
     title = f"Campaign {campaign.definition.name}"
     study_summary = render_study_section(build_studies(runs, is_campaign=True), read_question(folder))
-    overview = join_markup(
-        study_summary, render_predictions(score_records(folder, runs)), render_overview(campaign, stages)
-    )
-    write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats)
+    records = score_records(folder, runs)
+    overview = join_markup(study_summary, render_predictions(records), render_overview(campaign, stages))
+    figures = render_summary_figure(title, stages, [score.prediction for record in records for score in record.scores])
+    write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats, figures=figures)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
 

@@ -73,6 +73,7 @@ def write_page(
     front: Markup = EMPTY_MARKUP,
     is_ranked: bool = False,
     formats: Collection[str] = (),
+    figures: Mapping[str, bytes] | None = None,
 ) -> None:
     """Write the report to `out` and the figures to the sibling folder `<out.stem>_figures`.
 
@@ -86,6 +87,7 @@ def write_page(
         front: HTML to insert at the top of the page, below the title.
         is_ranked: Whether `front` already contains a ranking of the configurations.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
+        figures: File name → content of further figures to save.
 
     Raises:
         TrainingError: The files cannot be written.
@@ -106,6 +108,7 @@ def write_page(
         for plot in plots
         for file_format in dict.fromkeys(("png", *formats))
     }
+    contents |= {folder / name: content for name, content in (figures or {}).items()}
     drawings = {(plot, layout): render_svg(plot, plotted_runs, layout) for plot in plots for layout in LAYOUTS}
     contents[out] = render_page(runs, drawings, title=title, front=front, is_ranked=is_ranked).encode()
     try:

@@ -7,7 +7,10 @@ import pytest
 
 from llama_c4.campaign import forecast
 from llama_c4.campaign.definition import find_definition, load_definition, parse_definition
+from llama_c4.campaign.driver import open_campaign
+from llama_c4.campaign.results import read_results
 from llama_c4.campaign.select import select_slot
+from llama_c4.campaign.summary_figure import list_final_losses
 from llama_c4.campaign.targets import build_target
 from llama_c4.commands.main import main
 from llama_c4.config.identity import run_folder
@@ -142,3 +145,7 @@ def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp
     assert all(text in page for text in ("uncalibrated prediction interval", "diverged, a miss", "1 of 2 inside"))
     assert "Loss by model size" in page
     assert "observed-0" in page
+    assert (tmp_path / "report_figures" / "campaign.png").read_bytes().startswith(b"\x89PNG")
+    points = list_final_losses(read_results(open_campaign(folder)))
+    assert {loss for _, loss, promoted in points if promoted} == {5.0, 4.6}
+    assert max(points)[1:] == (4.3, False)  # the diverged recipe has no point
