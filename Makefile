@@ -39,12 +39,13 @@ demo: $(INSTALLED)  ## prepare data, train, write a report and generate text; of
 	$(BIN)/llama-c4 report outputs/$(DEMO_NAME) --out outputs/$(DEMO_NAME)/report.html
 	$(BIN)/llama-c4 generate outputs/$(DEMO_NAME) "My fellow citizens"
 
-# All four runs read the same sequences in the same order.
+# All four runs read the same sequences in the same order. docs/packed.md shows how the learning rates were tuned.
 COMPARE := experiment=demo_packed run.output_dir=outputs/compare
 compare: $(INSTALLED)  ## compare synchronous training with four packed workers (AWC, ATC, no mixing)
 	$(BIN)/llama-c4 prepare experiment=demo
-	$(BIN)/python train.py -m $(COMPARE) topology=packed4_awc,packed4_atc,packed4_identity evaluation.per_worker=true
-	$(BIN)/python train.py $(COMPARE) topology=sync
+	$(BIN)/python train.py -m $(COMPARE) topology=packed4_awc,packed4_atc,packed4_identity optim.lr=0.009 \
+		evaluation.per_worker=true
+	$(BIN)/python train.py $(COMPARE) topology=sync optim.lr=0.007
 	$(BIN)/llama-c4 report outputs/compare --out outputs/compare.html
 
 full-batch: $(INSTALLED)  ## compare full-batch training with small batches and fresh data, three seeds each
