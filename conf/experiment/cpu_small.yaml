@@ -1,6 +1,6 @@
 # @package _global_
-# The smallest model of `campaign_cpu`: 0.17 million parameters at 20 targets per parameter, on your own text
-# (data.files=FOLDER). Takes two minutes on one CPU core.
+# The smallest model of `campaign_cpu`: 0.17 million parameters at 20 targets per parameter, on your own text in
+# ./corpus or data.files=FOLDER. Takes two minutes on one CPU core.
 defaults:
   - override /model: tiny
   - override /data: files
@@ -13,6 +13,8 @@ model:
   num_heads: 2
   intermediate_size: 176
   init_std: 0.06 # as in the demo
+data:
+  files: corpus
 training:
   epoch_tokens_per_parameter: 2
   batch_tokens: 2048

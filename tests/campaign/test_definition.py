@@ -60,7 +60,7 @@ def test_a_definition_survives_a_round_trip(definition: CampaignDefinition) -> N
 
 
 def test_an_unknown_name_lists_the_built_in_campaigns() -> None:
-    with pytest.raises(ConfigError, match="campaign_20m_50m_90m, campaign_demo"):
+    with pytest.raises(ConfigError, match="campaign_20m_50m_90m, campaign_cpu, campaign_demo"):
         find_definition(Path("campaign_dem"))
     with pytest.raises(ConfigError, match="no such campaign"):
         find_definition(Path())
