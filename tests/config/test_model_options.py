@@ -33,7 +33,6 @@ OPTIONS = ["model.num_kv_heads=1", "model.head_dim=32", "model.tie_embeddings=fa
         (LLAMA3.replace("high_freq_factor:4", "high_freq_factor:1"), "must be less than"),
         ("model.rope_scaling.factor=2", "model.rope_scaling.type"),
         ("model.rope_scaling={rope_type:linear,factor:2}", "did you mean model.rope_scaling.type?"),
-        ("model.head_init_std=0", "model.head_init_std=0.0: has no effect with model.tie_embeddings=true"),
         ("model.num_key_value_heads=1", "did you mean model.num_kv_heads?"),
         ("model.tie_word_embeddings=false", "did you mean model.tie_embeddings?"),
     ],

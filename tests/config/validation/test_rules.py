@@ -31,6 +31,7 @@ def workers(num_workers: int, name: str = "one_peer_exponential") -> list[str]:
 
 # Overrides that violate exactly one rule, and the key, value or fix that the message must contain.
 VIOLATIONS: list[tuple[list[str], str]] = [
+    (["model.head_init_std=0"], "model.tie_embeddings=false"),
     (["training.tokens_per_parameter=null"], "training.total_tokens=NUMBER"),
     (["training.tokens_per_parameter=2", "training.total_tokens=9"], "all but one"),
     (["training.epoch_tokens=1024000", "training.epoch_updates=1"], "all but one"),
