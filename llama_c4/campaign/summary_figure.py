@@ -51,11 +51,12 @@ def render_summary_figure(
                 axes.plot(*zip(*selected, strict=True), "o", label=label, **style)
         for index, (size, loss, (low, high)) in enumerate(predicted):
             x = size * _PREDICTION_OFFSET ** (1 + index / len(predicted))
-            label = None if index else "recorded prediction and its interval"
+            label = "" if index else "recorded prediction and its interval"
             axes.errorbar(x, loss, [[loss - low], [high - loss]], fmt="_", color=LIGHT_COLORS["s1"], label=label)
         sizes = sorted({size for size, *_ in (*points, *predicted)})
         axes.set_xticks(sizes, [format_compact(size) for size in sizes])
         axes.set_xticks([], minor=True)
         axes.set(xlabel="parameters", ylabel="final validation loss (nats per token)")
+        axes.legend(framealpha=1)  # without a frame, its markers look like data
 
     return {FILE_NAME: render_custom_png(title, draw)}
