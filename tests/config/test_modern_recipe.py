@@ -2,7 +2,7 @@
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
@@ -31,6 +31,12 @@ def test_a_ratio_that_the_groups_replace_is_rejected():
     with pytest.raises(ConfigError, match=r"lr_ratio=3.0 has no effect with optim\.groups\.embedding\.lr and"):
         compose_config(["recipe=modern", "optim.embedding.lr_ratio=3"])
     assert compose_config(["recipe=modern", "optim.embedding.lr_ratio=3", "optim.groups.head=null"])
+
+
+def test_a_saved_run_with_a_replaced_ratio_still_opens(tmp_path):
+    text = to_yaml(compose_config(["recipe=modern"]))
+    (tmp_path / "config.yaml").write_text(text.replace("lr_ratio: 0.15", "lr_ratio: 3.0"))
+    assert load_config(tmp_path).optim.embedding.lr_ratio == 3
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, get_args
 
 from llama_c4.config.composition.custom_sections import list_built_in_values
@@ -44,7 +44,6 @@ BUILT_IN_OPTIONS: dict[str, tuple[str, Callable[[Any], bool]]] = {
 
 def check_param_groups(config: RunConfig) -> Iterator[str]:
     optim, topology = config.optim, config.topology
-    yield from _check_embedding_ratio(config)
     has_role_groups = any(group.pattern is None for group in optim.groups.values())
     for name, group in optim.groups.items():
         key = f"optim.groups.{name}"
@@ -74,12 +73,15 @@ def check_param_groups(config: RunConfig) -> Iterator[str]:
             )
 
 
-def _check_embedding_ratio(config: RunConfig) -> Iterator[str]:
-    """Reject a custom `optim.embedding.lr_ratio` if groups set the rates of all the tensors that it applies to."""
+def check_embedding_ratio(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
+    """Reject an override of `optim.embedding.lr_ratio` if groups set the rates of all the tensors that it applies to.
+
+    A saved config is not checked, so that its run still opens. Built-in values pass, because `to_overrides` lists them.
+    """
     optim, model, key = config.optim, config.model, "optim.embedding.lr_ratio"
     if not isinstance(optim, MuonConfig | NorMuonConfig | AnvilConfig) or not isinstance(model, LlamaConfig):
         return
-    if not optim.groups or any(group.pattern is not None for group in optim.groups.values()):
+    if key not in overridden or any(group.pattern is not None for group in optim.groups.values()):
         return
     rate_keys = {
         role: f"optim.groups.{name}.{'lr_ratio' if group.lr is None else 'lr'}"

@@ -43,7 +43,7 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.validation.custom_rules import check_custom_parts, list_single_model_parts
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_evaluation_only, is_on_hub
-from llama_c4.config.validation.group_rules import check_param_groups
+from llama_c4.config.validation.group_rules import check_embedding_ratio, check_param_groups
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
     check_mixing,
@@ -75,6 +75,7 @@ def check_rules(
         invalid_keys: Keys whose invalid values were replaced by defaults. Messages that mention them are dropped.
     """
     messages = [*check_exactly_one(config, overridden), *(message for rule in RULES for message in rule(config))]
+    messages += check_embedding_ratio(config, overridden)
     return [message for message in messages if not _find_keys(message) & set(invalid_keys)]
 
 
