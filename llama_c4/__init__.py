@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from llama_c4.tasks.entry import load_harness_model
     from llama_c4.trainer.callback import Callback, TrainingContext
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 __all__ = [
     "Callback",
     "TrainingContext",
