@@ -39,6 +39,14 @@ class DataError(UserError):
     """A corpus, tokenizer or token cache is missing, corrupt or different from the requested one."""
 
 
+class MissingCacheError(DataError):
+    """A token cache has not been prepared, or its preparation is incomplete."""
+
+
+class CacheMismatchError(DataError):
+    """A token cache was prepared with other settings than the requested ones."""
+
+
 class CheckpointError(UserError):
     """A checkpoint or run folder is missing, corrupt or locked, or belongs to another run."""
 

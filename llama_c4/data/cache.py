@@ -55,7 +55,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
-from llama_c4.config.errors import DataError
+from llama_c4.config.errors import DataError, MissingCacheError
 
 CACHE_FORMAT = "llama-c4-token-cache"
 CACHE_VERSION = 1
@@ -270,19 +270,18 @@ class TokenCache:
         self.validation = _build_split(path, manifest, "validation")
 
     @classmethod
-    def open(cls, path: Path | str, *, verify: bool = False, command: str | None = None) -> TokenCache:
+    def open(cls, path: Path | str, *, verify: bool = False) -> TokenCache:
         """Open a finished cache, checking the manifest and the size of each shard.
 
         Args:
             path: The cache folder.
             verify: Also hash every shard (tens of seconds for tens of GiB).
-            command: The command that prepares this cache, shown if the cache is missing.
         Raises:
             DataError: The cache is missing or incomplete, the manifest is edited or unsupported, or a shard is missing,
                 truncated or (with `verify`) modified.
         """
         path = Path(path)
-        manifest = read_manifest(path, command=command)
+        manifest = read_manifest(path)
         try:
             cache = cls(path, manifest)
         except (KeyError, TypeError, AttributeError) as error:
@@ -320,7 +319,7 @@ def count_unknown_tokens(shards: Iterable[Mapping[str, Any]]) -> int:
     return sum(shard.get("unknown", 0) for shard in shards)
 
 
-def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
+def read_manifest(path: Path) -> dict[str, Any]:
     """Read a cache's `manifest.json` and check its format, version and identity. Does not check the shards.
 
     Raises:
@@ -330,7 +329,11 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
     try:
         manifest = json.loads(file.read_bytes())
     except FileNotFoundError:
-        raise DataError(_format_missing_cache(path, command)) from None
+        if path.exists() and not get_partial_path(path).exists():
+            raise DataError(
+                f"data.cache_dir={path}: not a token cache (no {MANIFEST_FILE}). Choose another folder."
+            ) from None
+        raise MissingCacheError(format_missing_cache(path)) from None
     except OSError as error:
         raise DataError(f"{file} cannot be read ({error.strerror}). Set data.cache_dir to a cache folder.") from None
     except ValueError as error:
@@ -349,14 +352,13 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
     return manifest
 
 
-def _format_missing_cache(path: Path, command: str | None) -> str:
+def format_missing_cache(path: Path, command: str | None = None) -> str:
+    """Format the error for a missing or incomplete cache, with the `command` that prepares it if that is known."""
     generic_command = f"`llama-c4 prepare … data.cache_dir={path}` with the run's settings"
     hint = generic_command if command is None else f"`{command}`"
     partial = get_partial_path(path)
     if partial.exists():
         return f"data.cache_dir={path}: preparation is incomplete ({partial.name}). Finish it with {hint}"
-    if path.exists():
-        return f"data.cache_dir={path}: not a token cache (no {MANIFEST_FILE}). Choose another folder."
     cwd_note = "" if path.is_absolute() else f" (in {Path.cwd()})"
     alternative = ", or select an existing cache with data.cache_dir=FOLDER" if command is None else ""
     return f"data.cache_dir={path}: no token cache found{cwd_note}. Create it with {hint}{alternative}"

@@ -18,7 +18,7 @@ from typing import Any
 from llama_c4.config.architecture import get_document_token
 from llama_c4.config.composition.cache_defaults import SOURCE_PATHS_FILE
 from llama_c4.config.dotted_keys import flatten_keys
-from llama_c4.config.errors import DataError
+from llama_c4.config.errors import CacheMismatchError, DataError
 from llama_c4.config.schema import (
     C4Config,
     C4FilesConfig,
@@ -59,8 +59,6 @@ from llama_c4.log import get_logger
 logger = get_logger(__name__)
 
 _COMPARED_TOKENS = 1 << 15
-OTHER_SETTINGS = "was prepared with different settings"
-"""Phrase by which callers recognize the error of `reject_differences`."""
 _HINT_START = re.compile(r";|\.(?= [A-Z]|$)")
 _SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 
@@ -236,10 +234,10 @@ def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
 
 
 def reject_differences(cache: TokenCache, differences: list[str], *, hint: str = "") -> None:
-    """Raise DataError if there are any differences. In the message, `hint` precedes the default advice."""
+    """Raise CacheMismatchError if there are differences. In the message, `hint` precedes the default advice."""
     if differences:
-        raise DataError(
-            f"data.cache_dir={cache.path}: the cache {OTHER_SETTINGS}:\n  "
+        raise CacheMismatchError(
+            f"data.cache_dir={cache.path}: the cache was prepared with different settings:\n  "
             + "\n  ".join(differences)
             + f"\n{hint}To use these settings, choose another data.cache_dir, or delete that cache and prepare again."
         )

@@ -20,7 +20,7 @@ from llama_c4.checkpoint.paths import CONFIG_FILE
 from llama_c4.checkpoint.run_folder import RESULT_FILE, check_same_run, check_usable
 from llama_c4.config.compose import compose_config, list_cache_overrides, load_config
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.errors import ConfigError, DataError, UserError
+from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, MissingCacheError, UserError
 from llama_c4.config.fields import leaves
 from llama_c4.config.identity import list_recipe_differences, run_folder
 from llama_c4.config.overrides.from_config import format_override
@@ -28,15 +28,9 @@ from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.workers import num_data_shards
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import TokenCache, format_missing_cache
 from llama_c4.data.cache_code import check_cache_code
-from llama_c4.data.cache_match import (
-    OTHER_SETTINGS,
-    check_cache,
-    check_document_token,
-    find_capacity_error,
-    find_source_changes,
-)
+from llama_c4.data.cache_match import check_cache, check_document_token, find_capacity_error, find_source_changes
 from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
@@ -49,7 +43,6 @@ from llama_c4.training_plan import TrainingPlan
 logger = get_logger(__name__)
 
 TOTAL_TOKENS_KEY = "training.total_tokens"
-PREPARE_HINT = "; then prepare it with: "
 NON_DATA_PREFIXES = (
     "optim",
     "lr_schedule",
@@ -134,13 +127,7 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
     plan = build_run_plan(config)
     # Remove the `+` prefixes and quotes that sweeps add, so that suggested commands look hand-typed.
     args = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(arg)) for arg in overrides]
-    command = _join_prepare_command(args)
-    try:
-        inputs = RunInputs(plan, _open_sufficient_cache(config, plan, args, command=command))
-    except DataError as error:
-        is_mismatch = OTHER_SETTINGS in str(error)
-        suggestion = format_prepare_command(args, {"data.cache_dir": _suggest_cache_dir(config)} if is_mismatch else {})
-        raise DataError(str(error).replace(command, suggestion)) from None
+    inputs = RunInputs(plan, _open_sufficient_cache(config, plan, args))
     keys = {arg.partition("=")[0] for arg in args}
     # If the command names only a cache and not its source, use the cache without looking for changes to the source.
     if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:
@@ -215,11 +202,9 @@ def _select_data_overrides(overrides: list[str]) -> list[str]:
     return reduced if requirements[0] == requirements[1] else overrides
 
 
-def _open_sufficient_cache(
-    config: RunConfig, plan: TrainingPlan, overrides: Sequence[str], *, command: str
-) -> TokenCache:
+def _open_sufficient_cache(config: RunConfig, plan: TrainingPlan, overrides: Sequence[str]) -> TokenCache:
     """Open the run's cache. Raises DataError if it is unusable or too small for the plan."""
-    cache = open_run_cache(config, command=command)
+    cache = open_run_cache(config, overrides)
     error = find_capacity_error(
         cache,
         config.data,
@@ -235,22 +220,26 @@ def _open_sufficient_cache(
     return cache
 
 
-def open_run_cache(config: RunConfig, *, command: str | None = None) -> TokenCache:
+def open_run_cache(config: RunConfig, overrides: Sequence[str] | None = None) -> TokenCache:
     """Open the token cache and check that it matches the config.
 
     Args:
-        command: The command that prepares the cache, for error messages.
+        overrides: The run's overrides. If given, an error includes the command that prepares the cache.
     Raises:
         DataError: The cache is missing, incomplete or corrupt, or its source, tokenizer, vocabulary, document
             separator or data class differs from the config.
     """
     try:
-        cache = TokenCache.open(Path(config.data.cache_dir), command=command)
+        cache = TokenCache.open(config.data.cache_dir)
         check_cache(cache, config.data, vocab_size=config.model.vocab_size)
     except DataError as error:
-        if command is None or command in str(error):
+        if overrides is None:
             raise
-        raise DataError(f"{error}{PREPARE_HINT}{command}") from None
+        changes = {"data.cache_dir": _suggest_cache_dir(config)} if isinstance(error, CacheMismatchError) else {}
+        command = format_prepare_command(overrides, changes)
+        if isinstance(error, MissingCacheError):
+            raise DataError(format_missing_cache(Path(config.data.cache_dir), command)) from None
+        raise DataError(f"{error}; then prepare it with: {command}") from None
     # Preparing the cache again would not fix these errors.
     check_document_token(cache, config.model)
     check_cache_code(config.data, accept=config.run.code_change == "accept")
