@@ -20,6 +20,7 @@ WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.yaml"
 HYDRA_FILE = "hydra.yaml"
 STATUS_FILE = "status.json"
+METRICS_FILE = "metrics.jsonl"
 STATE_FILE = "state.pt"
 TOKENIZER_FILE, TOKENIZER_INFO_FILE = "tokenizer.json", "tokenizer_info.json"
 
@@ -31,6 +32,8 @@ MICRO_BATCHES_FOLDER = Path("micro_batches")
 GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER = Path("gradients"), Path("updates"), Path("token_losses")
 STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 """Folders with one file per measured update, named `update_00000123.*`."""
+RECORD_NAMES = (*dict.fromkeys(folder.parts[0] for folder in STEP_FOLDERS), METRICS_FILE)
+"""The files and folders that grow during training. An attempt truncates them to the checkpoint that it loads."""
 PROBE_SET_PATTERN = "probe_set_*.safetensors"
 """Glob pattern of the probe sets, next to `SCALARS_FILE`: fixed samples of sequences for measuring dynamics."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")

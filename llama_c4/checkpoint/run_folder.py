@@ -35,6 +35,7 @@ from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.paths import (
     CHECKPOINTS_FOLDER,
     CONFIG_FILE,
+    RECORD_NAMES,
     RECOVERY_FOLDER,
     STATUS_FILE,
     TRUNK_FILE,
@@ -42,7 +43,7 @@ from llama_c4.checkpoint.paths import (
     list_checkpoints,
 )
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.formatting import current_timestamp
+from llama_c4.config.formatting import current_timestamp, format_count
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import (
     append_json_line,
@@ -165,6 +166,16 @@ class RunFolder:
     def release(self) -> None:
         """Release the folder's lock. Idempotent."""
         self._lock.release()
+
+    def keep_records(self) -> None:
+        """Rename the records of earlier attempts, before a run without a checkpoint trains from the beginning."""
+        paths = [self.path / name for name in RECORD_NAMES]
+        if recorded := [path for path in paths if path.is_dir() or (path.is_file() and path.stat().st_size)]:
+            kept = ", ".join(move_aside(path, label=OLD_LABEL).name for path in recorded)
+            logger.warning(
+                f"{self.path}: no checkpoint was found, so training starts again and loses at least "
+                f"{format_count(read_status(self.path).get('update', 0), 'update')}. The records are kept as {kept}."
+            )
 
     def record_start(
         self,
@@ -297,12 +308,18 @@ def check_same_run(
     Returns:
         True if the run has finished.
     Raises:
-        CheckpointError: The recipe differs, or the run has finished and `on_finished` is `refuse`.
+        CheckpointError: The recipe differs, the run has finished and `on_finished` is `refuse`, or there is no
+            checkpoint to extend.
     """
     was_finished = read_status(path)["state"] == "finished"
     if was_finished and on_finished == "restart" and not extend:
         return True
     is_extended = _check_recipe(path, differences(path / CONFIG_FILE), extend=extend, can_extend=can_extend)
+    if was_finished and is_extended and not list_checkpoints(path):
+        raise CheckpointError(
+            f"training.extend=true: {path} has finished, but has no checkpoint to extend. Restore its final.pt, or "
+            "choose another run.name to train from the beginning."
+        )
     is_finished = was_finished and not is_extended
     if is_finished and on_finished == "refuse":
         raise CheckpointError(_describe_finished_run(path))

@@ -16,6 +16,7 @@ from llama_c4 import __version__
 from llama_c4.checkpoint.components import Components
 from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED
 from llama_c4.checkpoint.header import CheckpointHeader, Position
+from llama_c4.checkpoint.paths import METRICS_FILE, list_checkpoints
 from llama_c4.checkpoint.resume import CheckpointLoader
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
@@ -54,6 +55,8 @@ def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
     try:
         if not folder.is_finished:
             folder.user_code = record_run_code(config, path)
+            if not folder.is_new and not list_checkpoints(path):
+                folder.keep_records()
     except BaseException:
         folder.release()
         raise
@@ -75,7 +78,7 @@ def build_logger(
     standalone: bool,
 ) -> RunLogger:
     """Build the logger that writes metrics.jsonl and status.json and feeds the displays and external sinks."""
-    metrics_file = JsonlSink(folder.path / "metrics.jsonl")
+    metrics_file = JsonlSink(folder.path / METRICS_FILE)
     plan, runtime = shared.plan, shared.runtime
     status = StatusDisplay(
         lambda state, update, targets: folder.write_status(

@@ -216,6 +216,7 @@ def test_different_budget_requires_extend(tmp_path: Path) -> None:
 def test_finished_run_is_extended_to_a_larger_budget(tmp_path: Path) -> None:
     with claim(tmp_path / "demo", config=BUDGET) as folder:
         folder.write_result({"loss": 3.0})
+        (folder.path / "final.pt").touch()
         folder.write_status("finished", update=9, targets=90, total_targets=90)
     with claim(tmp_path / "demo", config=LARGER, extend=True) as folder:
         assert not folder.is_finished

@@ -1,0 +1,40 @@
+"""A run whose checkpoints are gone loses none of its records."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config
+from llama_c4.run.train import run_training
+from tests.end_to_end.runs import StopAt, records
+
+SHORT = ["training.total_tokens=1120", "logging.progress=off"]
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != ".lock"}
+
+
+def test_finished_run_without_a_checkpoint_is_not_extended(micro, tmp_path, capsys):
+    run = tmp_path / "runs" / "micro"
+    assert main(["train", *micro, *SHORT, "lr_schedule=constant", "lr_schedule.warmup_steps=2"]) == 0
+    (run / "final.pt").unlink()
+    before = read_files(run)
+    assert main(["train", "--resume", str(run), "training.extend=true", "training.total_tokens=2240"]) == 2
+    assert "training.extend=true" in capsys.readouterr().err and read_files(run) == before
+
+
+def test_unfinished_run_starts_again_and_keeps_its_records(micro, tmp_path, capsys):
+    run = tmp_path / "runs" / "micro"
+    assert run_training(compose_config([*micro, *SHORT, "dynamics.gradients=1"]), stop=StopAt(20)) == 75
+    num_updates = json.loads((run / "status.json").read_text())["update"]
+    metrics, gradients = (run / "metrics.jsonl").read_bytes(), read_files(run / "gradients")
+    assert num_updates > 1 and metrics and gradients
+    shutil.rmtree(run / "rescue")
+    assert main(["train", "--resume", str(run)]) == 0
+    assert f"{num_updates} updates" in capsys.readouterr().err
+    assert (run / "metrics.jsonl.old-1").read_bytes() == metrics
+    assert all((run / "gradients.old-1" / path.name).read_bytes() == data for path, data in gradients.items())
+    assert [record["update"] for record in records(run) if record["kind"] == "train"] == [2, 4, 6, 8, 10]
