@@ -72,7 +72,7 @@ def _measure_without_decay(context: UpdateContext) -> dict[str, float]:
     step_without_decay = context.weight_delta.clone()
     views = zip(context.layout.views(step_without_decay), context.layout.views(context.weights), rates, strict=True)
     for step_view, weight, rate in views:
-        step_view.add_(weight, alpha=rate)
+        step_view.add_(weight * rate)
     squared_norm, slope = (
         dot(step_without_decay, step_without_decay),
         dot(step_without_decay, context.snapshot.gradient),

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from llama_c4.config.compose import compose_config
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.finite_differences import FiniteDifferences
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
@@ -234,3 +235,19 @@ def test_bank_singular_values_cover_only_used_matrices() -> None:
     largest = [float(torch.linalg.matrix_norm(matrix, ord=2)) for matrix in used]
     assert whole[:, 0] == pytest.approx(largest, rel=1e-12)
     assert result.scalars["spec/sv/weight/largest/mlp_bank"] == pytest.approx(sum(largest) / 22, rel=1e-12)
+
+
+def test_a_step_of_pure_decay_has_no_rest_although_bank_matrices_are_frozen() -> None:
+    model, context = tiny_speedrun(), build_context()
+    config = compose_config(["optim=muon", "optim.weight_decay=0.5"]).optim
+    optimizer, objective = build_optimizer(config, model, kernel="plain"), Objective(model, ragged_set())
+    for p in model.parameters():
+        p.data.fill_(1.0)
+        p.grad = torch.zeros_like(p)
+    weights = objective.weights()
+    optimizer.step()
+    change = objective.weights() - weights
+    assert set(objective.layout.view(change, "mlp_bank").sign().unique().tolist()) == {-1, 0}
+    snapshot = replace(context.snapshot, weights=weights, gradient=weights, change=change)
+    context = replace(context, model=model, objective=objective, optimizer=optimizer, snapshot=snapshot, previous=None)
+    assert measure_norms(context).scalars["norm/update_without_decay"] == pytest.approx(0, abs=1e-12)
