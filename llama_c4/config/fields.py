@@ -62,6 +62,7 @@ class Leaf:
         owner: The dataclass that has the field.
         legacy_default: The value that reproduces the behavior of versions without this setting; `...` if the setting
             has always existed.
+        selects: For a data setting, `corpus`, `order` (of the training tokens) or `nothing`.
     """
 
     key: str
@@ -71,6 +72,7 @@ class Leaf:
     types: tuple[Any, ...]
     owner: type
     legacy_default: Any
+    selects: str
 
     @property
     def doc(self) -> str:
@@ -256,9 +258,8 @@ def _build_leaf(key: str, variants: tuple[str, ...], cls: Any, info: FieldInfo) 
     member_types = tuple(
         get_args(t)[0] if get_origin(t) is Annotated else t for t in get_union_members(info.annotation)
     )
-    return Leaf(
-        key, variants, str(schema_extra.get("kind", "")), info, member_types, cls, schema_extra.get("before", ...)
-    )
+    kind, selects = str(schema_extra.get("kind", "")), str(schema_extra.get("selects", "corpus"))
+    return Leaf(key, variants, kind, info, member_types, cls, schema_extra.get("before", ...), selects)
 
 
 def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:

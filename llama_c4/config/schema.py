@@ -34,6 +34,7 @@ from pydantic.dataclasses import dataclass
 
 STRICT_VALIDATION = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
 frozen = dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)
+Selects = Literal["corpus", "order", "nothing"]
 
 
 def recipe(**options: Any) -> Any:
@@ -43,6 +44,8 @@ def recipe(**options: Any) -> Any:
         options: Pydantic constraints (`gt`, `ge`, `lt`, `le`, …). A new setting also needs `before`, the value that
             reproduces the behavior of earlier versions. Saved configurations that lack the setting get this value.
             While the setting has this value it is not part of the recipe, so existing runs keep their identities.
+            A data setting is taken to select the corpus, so that runs that differ in it have incomparable losses,
+            unless it declares `selects="order"` (which training tokens are read, and when) or `selects="nothing"`.
     """
     return _field("recipe", **options)
 
@@ -57,8 +60,8 @@ def observation(**options: Any) -> Any:
     return _field("observation", **options)
 
 
-def _field(kind: str, *, before: Any = ..., **bounds: Any) -> Any:
-    extra: dict[str, Any] = {"kind": kind} if before is ... else {"kind": kind, "before": before}
+def _field(kind: str, *, before: Any = ..., selects: Selects = "corpus", **bounds: Any) -> Any:
+    extra: dict[str, Any] = {"kind": kind, "selects": selects} | ({} if before is ... else {"before": before})
     return Field(json_schema_extra=extra, **bounds)
 
 
@@ -603,32 +606,32 @@ LrScheduleConfig = Annotated[BuiltInScheduleConfig | CustomScheduleConfig, Field
 class _DataBase:
     """Settings shared by all data sources: the location of the token cache and the order in which it is read."""
 
-    cache_dir: str = machine(min_length=1)
+    cache_dir: str = machine(min_length=1, selects="nothing")
     """Directory of the token cache, relative to the working directory."""
-    loader: Literal["v1", "v2"] = recipe()
+    loader: Literal["v1", "v2"] = recipe(selects="order")
     """Data loader, which determines the order of the blocks (training sequences). v2 shuffles within groups of shards.
     v1 shuffles ranges across the whole token budget.
     """
-    shuffle_group_size: int | None = recipe(gt=0)
+    shuffle_group_size: int | None = recipe(gt=0, selects="order")
     """Loader v2: number of consecutive shards whose blocks are shuffled together. null with v1."""
-    buffer_size_mib: int | None = recipe(gt=0)
+    buffer_size_mib: int | None = recipe(gt=0, selects="order")
     """Loader v1: size of a shuffled range, in MiB at two bytes per token. null with v2."""
-    prefetch: bool = machine()
+    prefetch: bool = machine(selects="nothing")
     """Loader v2: prefetch the next group of shards in a background thread."""
-    fixed_tokens: int | None = recipe(gt=0, before=None)
+    fixed_tokens: int | None = recipe(gt=0, before=None, selects="order")
     """Size of the fixed set, in targets: training repeats only the first fixed_tokens targets of the cache. null reads
     the whole cache, up to data.passes times.
     """
-    passes: int = recipe(gt=0, before=1)
+    passes: int = recipe(gt=0, before=1, selects="order")
     """Maximum number of passes over the cache's training data, each in a different order. Passes are unrelated to
     virtual epochs.
     """
-    shuffle_blocks: bool = recipe(before=True)
+    shuffle_blocks: bool = recipe(before=True, selects="order")
     """Shuffle the blocks (training sequences) within each shard group, range or pass. false reads them in cache order.
     """
-    shard_tokens: int = recipe(gt=1)
+    shard_tokens: int = recipe(gt=1, selects="order")
     """Tokens per shard file of the cache (two bytes each, or four with more than 65,536 vocabulary entries)."""
-    prepare_processes: int | None = machine(gt=0)
+    prepare_processes: int | None = machine(gt=0, selects="nothing")
     """Number of processes that prepare the cache. null uses all available cores."""
 
 
@@ -645,17 +648,17 @@ class _TextData(_DataBase):
     for a local or trained tokenizer."""
     eos_token: str = recipe(min_length=1)
     """End-of-sequence (EOS) token, appended to every document."""
-    train_tokens: int | None = machine(gt=0)
+    train_tokens: int | None = machine(gt=0, selects="order")
     """Number of training tokens to prepare. null prepares what the run's budget needs (Hub datasets) or everything
     (local files).
     """
     validation_tokens: int | None = machine(gt=0)
     """Number of validation tokens to prepare. null prepares the whole split."""
-    shuffle_documents: int = recipe(ge=0)
+    shuffle_documents: int = recipe(ge=0, selects="order")
     """Size of the shuffle buffer for training documents, in documents. 0 keeps their order."""
-    shuffle_seed: Seed = recipe()
+    shuffle_seed: Seed = recipe(selects="order")
     """Seed of the document shuffle buffer."""
-    max_skipped: float = machine(ge=0, le=1, before=0.01)
+    max_skipped: float = machine(ge=0, le=1, before=0.01, selects="nothing")
     """Maximum fraction of a file's rows that may be skipped because they have no usable text. More is an error."""
     longest_document: int | None = recipe(gt=0, before=None)
     """Sequence packing: maximum tokens kept per document, including its begin token. If set, training documents are
@@ -702,7 +705,7 @@ class HubConfig(_TextData):
     file if it has no such split."""
     split_by_name: bool = recipe(before=True)
     """Exclude files named as validation or test data, and metadata files such as a README, from the training split."""
-    max_duplicates: float = machine(ge=0, le=1, before=0.5)
+    max_duplicates: float = machine(ge=0, le=1, before=0.5, selects="nothing")
     """Maximum fraction of validation tokens in documents that also occur in the training split. More is an error."""
 
 
@@ -741,7 +744,7 @@ class FilesConfig(_TextData):
     """Hold out this fraction at the end of each document instead of using holdout_every. Suits a single long text."""
     split_by_name: bool = recipe(before=True)
     """Exclude files named as validation or test data, and metadata files such as a README, from the training split."""
-    max_duplicates: float = machine(ge=0, le=1, before=0.5)
+    max_duplicates: float = machine(ge=0, le=1, before=0.5, selects="nothing")
     """Maximum fraction of validation tokens in documents that also occur in the training split. More is an error."""
 
 
@@ -767,7 +770,7 @@ class MarkovConfig(_DataBase):
     """Number of possible successors (m) of each token. All tokens have the same transition structure."""
     chain_seed: Seed = recipe()
     """Seed of the transition table and of the sampled tokens."""
-    train_tokens: int = recipe(gt=1)
+    train_tokens: int = recipe(gt=1, selects="order")
     """Number of training tokens to sample."""
     validation_tokens: int = recipe(gt=1)
     """Number of validation tokens to sample."""
@@ -791,7 +794,7 @@ class TokenFilesConfig(_DataBase):
     """Sequence packing: maximum tokens kept per document. If set, documents are truncated and packed into sequences.
     null concatenates them into one stream.
     """
-    train_tokens: int | None = machine(gt=0)
+    train_tokens: int | None = machine(gt=0, selects="order")
     """Number of training tokens to prepare, rounded up to whole sequences. null prepares what the budget needs."""
     validation_tokens: int | None = machine(gt=0)
     """Number of validation targets to prepare, taken from the start of the files. null prepares all."""

@@ -5,22 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from llama_c4.config.fields import leaves
 from llama_c4.results.labels import build_run_labels, disambiguate
 from llama_c4.results.run_summary import RunSummary
-
-# Data settings that select or order tokens without changing the corpus.
-_LOADING_KEYS = (
-    "cache_dir",
-    "loader",
-    "shuffle_group_size",
-    "buffer_size_mib",
-    "prefetch",
-    "fixed_tokens",
-    "shard_tokens",
-)
-# Settings of data preparation that do not change the corpus either.
-_PREPARATION_KEYS = ("prepare_processes", "train_tokens", "shuffle_documents", "shuffle_seed", "max_skipped", "passes")
-_NON_CORPUS_KEYS = {f"data.{name}" for name in (*_LOADING_KEYS, *_PREPARATION_KEYS)}
 
 
 def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
@@ -36,7 +23,9 @@ def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
 
 def is_corpus_key(key: str) -> bool:
     """Check whether a config key determines the text or vocabulary on which losses are measured."""
-    return key == "model.vocab_size" or (key.startswith("data.") and key not in _NON_CORPUS_KEYS)
+    if key.startswith("data."):
+        return key not in leaves() or leaves()[key][0].selects == "corpus"
+    return key == "model.vocab_size"
 
 
 def _get_corpus_settings(run: RunSummary) -> dict[str, Any]:

@@ -7,6 +7,8 @@ import random
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.studies.scaling.observations import Observation, select_settings
+from llama_c4.studies.scaling.prediction import Prediction, score
 
 HEADER = "recipe,parameters,tokens,loss"
 ROWS = ["c4,78914048,1578280960,3.80028", "c4,153677376,3073547520,3.43265"]  # Gadre et al. 2024
@@ -107,3 +109,9 @@ def test_learning_rates_follow_a_power_law_in_any_row_order(scaling):
 )
 def test_invalid_input_is_rejected(scaling, rows, arguments, message):
     assert message in scaling(rows, *arguments, code=2)
+
+
+def test_a_stored_setting_that_does_not_affect_the_loss_does_not_prevent_scoring():
+    settings = {"data.name": "files", "data.max_duplicates": 0.5}
+    run = Observation(recipe={}, parameters=10, tokens=200, settings=select_settings(settings), lr=None, losses={1: 3})
+    assert score(Prediction(recipe="", parameters=10, tokens=200, settings=settings), [run]).observed == 3

@@ -96,13 +96,18 @@ class Observation(Target):
 T = TypeVar("T", bound=Target)
 
 
+def affects_loss(key: str) -> bool:
+    """Check whether a setting affects training or the text on which the loss is measured."""
+    return is_recipe_key(key) or is_corpus_key(key) or key == "evaluation.context_length"
+
+
 def select_settings(settings: Settings) -> dict[str, Any]:
     """Keep the settings that affect a run's loss, with the legacy defaults of settings that the run predates."""
     complete = {**settings, **{key: value for key, value in get_legacy_defaults().items() if key not in settings}}
     selected = {
         key: value
         for key, value in complete.items()
-        if (is_recipe_key(key) or is_corpus_key(key) or key == "evaluation.context_length")
+        if affects_loss(key)
         # A planned run lists the unset options of a parameter group, but a finished run's summary omits them.
         and not (key.startswith("optim.groups.") and ".init_args." not in key and value in (None, {}))
     }

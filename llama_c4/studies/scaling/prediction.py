@@ -12,7 +12,7 @@ from llama_c4.stats import scaling
 from llama_c4.stats.optimum_fit import fit_optimum
 from llama_c4.stats.scaling import ExtrapolationError, Ladder, Normal, Point, TooFewRunsError, is_close
 from llama_c4.stats.seed_variance import SeedVariance, estimate_moderated_variance
-from llama_c4.studies.scaling.observations import LR_KEY, Observation, Settings, Target
+from llama_c4.studies.scaling.observations import LR_KEY, Observation, Settings, Target, affects_loss
 
 CALIBRATED_PARAMETERS = (7e6, 7e9)
 CALIBRATED_TOKENS_PER_PARAMETER = (20, 200)
@@ -129,7 +129,8 @@ def score(prediction: Prediction, observations: Sequence[Observation]) -> Score:
     def matches(run: Observation) -> bool:
         if not prediction.settings:
             return run.label == prediction.recipe
-        return all(run.settings.get(key) == value for key, value in prediction.settings.items())
+        # A stored prediction may list further settings.
+        return all(run.settings.get(key) == value for key, value in prediction.settings.items() if affects_loss(key))
 
     runs = [run for run in observations if has_size(run, prediction.parameters, prediction.tokens) and matches(run)]
     return Score(prediction, min((run.loss for run in runs), default=None))
