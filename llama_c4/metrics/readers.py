@@ -6,6 +6,7 @@ Each reader appends to a list of error messages. A partial last JSONL line, whic
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -45,18 +46,26 @@ def read_json(path: Path, errors: list[str]) -> Record:
 
 
 def read_lines(path: Path, errors: list[str]) -> tuple[Record, ...]:
-    """Read the records of a JSONL file. A last line without a newline may still be incomplete, so it is ignored."""
-    lines = path.read_bytes().split(b"\n") if path.exists() else [b""]
-    records, line_errors = [], []
-    for number, line in enumerate(lines[:-1], start=1):
-        try:
-            records.append(_parse_record(line))
-        except ValueError as error:
-            line_errors.append(f"{path}, line {number}: {error}")
-    errors += line_errors[:_MAX_ERRORS_PER_FILE]
-    if len(line_errors) > _MAX_ERRORS_PER_FILE:
-        errors.append(f"{path}: {format_count(len(line_errors) - _MAX_ERRORS_PER_FILE, 'more corrupt line')}")
-    return tuple(records)
+    """Read all records of a JSONL file; see `iter_lines`."""
+    return tuple(iter_lines(path, errors))
+
+
+def iter_lines(path: Path, errors: list[str]) -> Iterator[Record]:
+    """Yield the records of a JSONL file. A last line without a newline may still be incomplete, so it is ignored."""
+    if not path.exists():
+        return
+    num_errors = 0
+    with path.open("rb") as file:
+        for number, line in enumerate(file, start=1):
+            if not line.endswith(b"\n"):
+                break
+            try:
+                yield _parse_record(line[:-1])
+            except ValueError as error:
+                num_errors += 1
+                errors += [f"{path}, line {number}: {error}"] if num_errors <= _MAX_ERRORS_PER_FILE else []
+    if num_errors > _MAX_ERRORS_PER_FILE:
+        errors.append(f"{path}: {format_count(num_errors - _MAX_ERRORS_PER_FILE, 'more corrupt line')}")
 
 
 def _parse_record(text: bytes) -> Record:

@@ -16,7 +16,7 @@ import numpy as np
 from llama_c4.checkpoint.paths import ARRAYS_FOLDER
 from llama_c4.metrics.readers import read_json, read_lines
 from llama_c4.metrics.records import Record
-from llama_c4.results.run_summary import RunSummary
+from llama_c4.results.run_summary import Metrics, RunSummary
 
 R = TypeVar("R", bound=Record)
 
@@ -55,7 +55,7 @@ def load_dynamics(run: RunSummary) -> RunSummary:
     rows += _read_analysis_results(run.path / "dynamics" / "analysis", errors)
     rows.sort(key=lambda row: row.get("targets") or 0)  # by tokens trained on
     # `faults` holds the error messages about corrupt files.
-    return dataclasses.replace(run, records=(*run.records, *rows), faults=(*run.faults, *errors))
+    return dataclasses.replace(run, metrics=Metrics.from_records((*run.records, *rows)), faults=(*run.faults, *errors))
 
 
 def subsample_rows(rows: Sequence[R]) -> list[R]:

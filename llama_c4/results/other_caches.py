@@ -16,7 +16,7 @@ from llama_c4.config.formatting import quote_path
 from llama_c4.data.cache import TokenCache
 from llama_c4.metrics.readers import read_lines
 from llama_c4.results.final_losses import format_evaluate_command
-from llama_c4.results.run_summary import RunSummary
+from llama_c4.results.run_summary import Metrics, RunSummary
 
 OTHER_CACHES_FOLDER = "other_caches"
 
@@ -51,10 +51,11 @@ def _select_losses(run: RunSummary, cache: TokenCache) -> RunSummary:
     # The validation split of the run's own cache may have been extended since training.
     folder = run.path if is_own_cache else get_results_folder(run.path, cache)
     evaluations = read_lines(folder / "evaluations.jsonl", errors)
+    own_kinds = ("validation", "final_validation")
     return replace(
         run,
         result={**run.result, "loss": None},
-        records=tuple(record for record in run.records if record.get("kind") not in ("validation", "final_validation")),
+        metrics=Metrics(lambda _: (r for r in run.metrics.read() if r.get("kind") not in own_kinds), []),
         evaluations=tuple(record for record in evaluations if record.get("num_targets") == num_targets),
         faults=tuple(errors),
     )

@@ -15,9 +15,9 @@ from __future__ import annotations
 import math
 import re
 import socket
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -29,7 +29,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
 from llama_c4.log import get_logger
 from llama_c4.metrics.formatting import escape_control_characters
-from llama_c4.metrics.readers import read_json, read_lines, read_settings
+from llama_c4.metrics.readers import iter_lines, read_json, read_lines, read_settings
 from llama_c4.metrics.records import Record
 from llama_c4.published.linked_folder import as_run_folder, is_published
 from llama_c4.results.code_versions import distinguish_code
@@ -59,6 +59,64 @@ _OLD_RUN = re.compile(r"\.old-\d+$")
 _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
 
+class Metrics:
+    """A run's metric records. Only their summary is in memory until `records` is used, because a record takes 2 kB.
+
+    Attributes:
+        last: Kind → its last record.
+        latest: Kind → field → the last value that is not null.
+        worker_record: The last record with per-worker losses.
+        is_finite: Whether all losses and gradient norms are finite.
+    """
+
+    def __init__(self, read: Callable[[list[str]], Iterable[Record]], errors: list[str]) -> None:
+        """Summarize the records that `read` yields. It appends the messages about corrupt lines to its argument."""
+        self._read = read
+        self.last: dict[object, Record] = {}
+        self.latest: dict[object, dict[str, Any]] = {}
+        self.worker_record: Record = {}
+        self.diverged_workers: list[Any] = []
+        self.is_finite = True
+        series: dict[object, dict[str, list[Any]]] = {
+            "train": {"targets_per_second": [], "peak_memory_bytes": []},
+            "validation": {"loss": []},
+        }
+        for record in read(errors):
+            kind = record.get("kind")
+            self.last[kind] = record
+            self.latest.setdefault(kind, {}).update(item for item in record.items() if item[1] is not None)
+            self.is_finite &= _has_finite_loss(record)
+            if any(map(_WORKER_LOSS.fullmatch, record)):
+                self.worker_record = record
+            if kind == "diverged":
+                self.diverged_workers.append(record.get("worker"))
+            for name, values in series.get(kind, {}).items():
+                values += [record[name]] if _is_finite(record.get(name)) else []
+        rates, peaks = series["train"].values()
+        self.rate: float | None = median(rates) if rates else None
+        self.peak_memory_bytes: int | None = max(peaks, default=None)
+        self.best_subset_loss: float | None = min(series["validation"]["loss"], default=None)
+
+    @classmethod
+    def from_records(cls, records: Sequence[Record]) -> Metrics:
+        return cls(lambda _: records, [])
+
+    def read(self) -> Iterable[Record]:
+        """Read the records again, without keeping them."""
+        return self._read([])
+
+    @cached_property
+    def records(self) -> tuple[Record, ...]:
+        return tuple(self.read())
+
+    @cached_property
+    def by_kind(self) -> dict[object, list[Record]]:
+        groups: dict[object, list[Record]] = {}
+        for record in self.records:
+            groups.setdefault(record.get("kind"), []).append(record)
+        return groups
+
+
 @dataclass(frozen=True, kw_only=True)
 class RunSummary:
     """A snapshot of a run folder.
@@ -70,7 +128,7 @@ class RunSummary:
         result: Contents of result.json; empty until the run has ended.
         environment: Contents of environment.json.
         lineage: Lines of lineage.jsonl, one each time the run was started or resumed, or accepted an edit.
-        records: Lines of metrics.jsonl. NaN and infinity are restored from their "<field>_nonfinite" entries.
+        metrics: The contents of metrics.jsonl.
         faults: Error messages for corrupt data, each with its file and line.
         has_process: Whether a process holds the folder's lock; None if this machine cannot determine that.
         seen_at: Time of the last write, in seconds since the epoch.
@@ -91,7 +149,7 @@ class RunSummary:
     result: Record
     environment: Record
     lineage: tuple[Record, ...]
-    records: tuple[Record, ...]
+    metrics: Metrics
     faults: tuple[str, ...]
     has_process: bool | None
     seen_at: float
@@ -106,6 +164,11 @@ class RunSummary:
     @property
     def name(self) -> str:
         return self.path.name if self.published is None else str(self.published)
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        """Lines of metrics.jsonl, read on first use. NaN and infinity are restored from "<field>_nonfinite"."""
+        return self.metrics.records
 
     @property
     def place(self) -> Path:
@@ -143,23 +206,22 @@ class RunSummary:
         tier, loss = next(((i, x) for i, x in enumerate(losses) if x is not None and math.isfinite(x)), (2, 0.0))
         return self.is_diverged, tier, loss
 
-    @cached_property
+    @property
     def is_diverged(self) -> bool:
         """Whether the run reported divergence, or logged a non-finite loss or gradient norm."""
         is_reported = "diverged" in (self.status.get("state"), self.result.get("status"))
-        return is_reported or any(not math.isfinite(value) for value in self._iter_losses_and_grad_norms())
+        return is_reported or not (self.metrics.is_finite and _has_finite_loss(self.result))
 
     @cached_property
     def diverged_workers(self) -> list[int]:
         """Indices of the workers that diverged while the other, independent workers continued training."""
-        workers = [record.get("worker") for record in self.of_kind("diverged")]
-        workers += self.result.get("diverged_workers") or []
+        workers = [*self.metrics.diverged_workers, *(self.result.get("diverged_workers") or [])]
         return sorted({worker for worker in workers if isinstance(worker, int)})
 
     @property
     def worker_losses(self) -> list[float]:
         """The finite per-worker losses of the latest record that has per-worker losses."""
-        latest = next((r for r in reversed(self.records) if any(map(_WORKER_LOSS.fullmatch, r))), {})
+        latest = self.metrics.worker_record
         return [value for key, value in latest.items() if _WORKER_LOSS.fullmatch(key) and _is_finite(value)]
 
     @property
@@ -185,8 +247,8 @@ class RunSummary:
     @property
     def headline(self) -> Record:
         """The run's main evaluation record: the final validation, or else the latest on the validation subset."""
-        measured = self.of_kind("final_validation") or self.of_kind("validation") or [{}]
-        return self.result if self.result.get("loss") is not None else measured[-1]
+        measured = self.metrics.last.get("final_validation") or self.metrics.last.get("validation", {})
+        return self.result if self.result.get("loss") is not None else measured
 
     @property
     def num_parameters(self) -> int | None:
@@ -201,8 +263,7 @@ class RunSummary:
     @property
     def best_subset_loss(self) -> float | None:
         """Smallest finite loss on the validation subset."""
-        losses = [r["loss"] for r in self.of_kind("validation") if _is_finite(r.get("loss"))]
-        return min(losses, default=None)
+        return self.metrics.best_subset_loss
 
     @property
     def training_sample_loss(self) -> float | None:
@@ -253,13 +314,11 @@ class RunSummary:
     @property
     def rate(self) -> float | None:
         """Training throughput in tokens per second: the median over logging windows, which ignores a slow start."""
-        rates = [r["targets_per_second"] for r in self.of_kind("train") if _is_finite(r.get("targets_per_second"))]
-        return median(rates) if rates else None
+        return self.metrics.rate
 
     @property
     def peak_memory_bytes(self) -> int | None:
-        peaks = [r["peak_memory_bytes"] for r in self.of_kind("train") if _is_finite(r.get("peak_memory_bytes"))]
-        return max(peaks, default=None)
+        return self.metrics.peak_memory_bytes
 
     def seconds(self, field: str) -> float | None:
         """Return `training_seconds` or `elapsed_seconds` from the result, or else from the latest logging window."""
@@ -267,22 +326,10 @@ class RunSummary:
 
     def of_kind(self, kind: str) -> list[Record]:
         """Return the records of one kind, such as `train` or `validation`."""
-        return self._by_kind.get(kind, [])
-
-    @cached_property
-    def _by_kind(self) -> dict[object, list[Record]]:
-        groups: dict[object, list[Record]] = {}
-        for record in self.records:
-            groups.setdefault(record.get("kind"), []).append(record)
-        return groups
+        return self.metrics.by_kind.get(kind, [])
 
     def _get_latest(self, kind: str, field: str) -> Any:
-        return next((r[field] for r in reversed(self.of_kind(kind)) if r.get(field) is not None), None)
-
-    def _iter_losses_and_grad_norms(self) -> Iterator[float]:
-        for record in (*self.records, self.result):
-            fields = (record.get("loss"), record.get("grad_norm"))
-            yield from (value for value in fields if isinstance(value, (int, float)))
+        return self.metrics.latest.get(kind, {}).get(field)
 
 
 @cache
@@ -343,7 +390,7 @@ def read_run(run_dir: Path) -> RunSummary:
         result=read_json(run_dir / "result.json", errors),
         environment=read_json(run_dir / "environment.json", errors),
         lineage=read_lines(run_dir / "lineage.jsonl", errors),
-        records=read_lines(run_dir / "metrics.jsonl", errors),
+        metrics=Metrics(partial(iter_lines, run_dir.absolute() / "metrics.jsonl"), errors),
         faults=tuple(errors),
         has_process=_has_process(run_dir, status),
         seen_at=_last_modified_time(run_dir),
@@ -417,6 +464,10 @@ def _first_not_none(*values: Any) -> Any:
 
 def _is_finite(value: object) -> bool:
     return isinstance(value, (int, float)) and math.isfinite(value)
+
+
+def _has_finite_loss(record: Record) -> bool:
+    return all(math.isfinite(record.get(name) or 0) for name in ("loss", "grad_norm"))
 
 
 def _has_process(run_dir: Path, status: Record) -> bool | None:

@@ -301,7 +301,7 @@ def _get_final_loss(run: RunSummary, scope: Scope) -> float | None:
     if scope == "full" or run.is_diverged:
         return get_final_loss(run)
     is_finished = run.result.get("status") == "finished"  # otherwise a full validation may follow
-    return (run.of_kind("validation") or [{}])[-1].get("loss") if is_finished else None
+    return run.subset_loss if is_finished else None
 
 
 def _choose_scope(runs: Sequence[RunSummary]) -> Scope:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from llama_c4.physics.generalization import format_row, read_loss_pairs
 from llama_c4.results.final_losses import group_by_recipe
-from llama_c4.results.run_summary import RunSummary
+from llama_c4.results.run_summary import Metrics, RunSummary
 
 
 def run(
@@ -28,7 +28,7 @@ def run(
         result={},
         environment={},
         lineage=(),
-        records=tuple(records),
+        metrics=Metrics.from_records(records),
         faults=(),
         has_process=False,
         seen_at=0.0,

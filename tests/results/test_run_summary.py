@@ -5,10 +5,12 @@ import json
 import math
 import os
 import threading
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
+from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from llama_c4.runtime import folder_lock as lock_module
@@ -231,3 +233,21 @@ def test_the_fixture_writes_strict_json(outputs: Path) -> None:
 
     lines = (outputs / "all-nan" / "metrics.jsonl").read_text().splitlines()
     assert all(json.loads(line, parse_constant=reject)["kind"] for line in lines)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["runs", "compare", "card"])
+def test_listing_runs_does_not_keep_their_records(command: str, tmp_path: Path) -> None:
+    """Six runs of 100,000 records fit in 1 GB only if a record takes far less than the 2 kB of its dict."""
+    runs = [write_run(tmp_path, f"seed-{seed}", seed=seed) for seed in (1, 2)]
+    assert main([command, str(tmp_path)]) == 0  # imports the modules
+    for run in runs:
+        (run / "metrics.jsonl").write_text((run / "metrics.jsonl").read_text() * 25)
+    tracemalloc.start()
+    try:
+        assert main([command, str(tmp_path)]) == 0
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    num_records = sum(len(run.records) for run in scan(tmp_path))
+    assert num_records > 50 * UPDATES and peak_bytes / num_records < 200

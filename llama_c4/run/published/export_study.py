@@ -72,7 +72,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
             for run in runs:
                 name = _get_run_name(run.place, folder)  # place: the run's path as shown to the user
                 runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
-                records_file.writelines(to_line({"run": name, **record}) for record in run.records)
+                records_file.writelines(to_line({"run": name, **record}) for record in run.metrics.read())
                 config_path = temp_folder / "configs" / f"{name}.yaml"
                 config_path.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(run.path / "config.yaml", config_path)
