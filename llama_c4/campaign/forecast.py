@@ -14,9 +14,10 @@ from llama_c4.log import get_logger
 from llama_c4.results.run_summary import scan
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.stats.scaling import is_close
-from llama_c4.studies.scaling.observations import LR_KEY, Observation, Target, assign_recipes, observe_runs
+from llama_c4.studies.scaling.observations import LR_KEY, Observation, Target, assign_recipes, observe
 from llama_c4.studies.scaling.prediction import EDGE_WARNING, Prediction, check_grid, predict
 from llama_c4.studies.scaling.records import has_started, locate_records, write_record
+from llama_c4.studies.study import Study
 
 logger = get_logger(__name__)
 
@@ -41,7 +42,7 @@ def read_warnings(folder: Path, stage: str) -> list[str]:
 
 def _forecast(folder: Path, stage: str, planned: Sequence[PlannedRun]) -> None:
     configs = list({serialize_recipe(run.recipe): run.config for run in planned}.values())
-    finished = observe_runs(scan(folder / "runs", pool_code=True))  # all runs of a campaign have the same code
+    finished = observe(Study.from_runs(scan(folder / "runs", pool_code=True)))  # its runs all have the same code
     together = assign_recipes([*finished, *(build_target(load_config(folder / config)) for config in configs)])
     observations = [run for run in together if isinstance(run, Observation)]
     targets = together[len(finished) :]

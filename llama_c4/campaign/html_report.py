@@ -34,8 +34,9 @@ from llama_c4.report.run_details import render_metric_card, render_scrolling_tab
 from llama_c4.report.study_summary import build_studies, render_study_section
 from llama_c4.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import CAPTION, RankingEntry, format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.ranking import CAPTION, format_gap_to_best, format_loss_with_ci
 from llama_c4.studies.run_table import sort_by_rank
+from llama_c4.studies.study import RankingEntry
 
 LR = "optim.lr"
 LOSS_EXPLANATION = (
@@ -81,7 +82,7 @@ def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup
         element("p.muted", LOSS_EXPLANATION),
         element("p.muted", CAPTION)
         # `noise` is the seed variance.
-        if any(significance.ranking.noise for significance in significance_by_stage.values())
+        if any(significance.study.noise for significance in significance_by_stage.values())
         else EMPTY_MARKUP,
         [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
         _render_presets(campaign, stages),

@@ -14,11 +14,10 @@ from typing import Any
 from llama_c4.campaign.promotion import RankedRecipe, Recipe, serialize_recipe
 from llama_c4.metrics.records import to_strict
 from llama_c4.results.labels import build_run_labels, disambiguate
-from llama_c4.stats.seed_variance import estimate_moderated_variance
 from llama_c4.stats.t_tests import max_sd_for_significance
-from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.method_descriptions import describe_methods, format_interval, format_test
-from llama_c4.studies.ranking import Ranking, RankingEntry, format_seed_variance, rank_recipes, summarize_ranking
+from llama_c4.studies.ranking import format_seed_variance, summarize_ranking
+from llama_c4.studies.study import RankingEntry, Study, share_noise
 
 
 @dataclass(frozen=True)
@@ -31,31 +30,27 @@ class StageSignificance:
             is missing.
     """
 
-    ranking: Ranking
+    study: Study
     names: Mapping[str, str]
     decision: str
 
     @property
     def sentences(self) -> list[str]:
         """The text summary: the ranking, the statistical methods, any warnings, and `decision`."""
-        ranking = self.ranking
-        methods = [describe_methods(ranking.contrasts.values())] if ranking.contrasts else []
-        warnings = [f"Warning: {warning}." for warning in check_losses(ranking.losses, ranking.noise)]
-        return [*summarize_ranking(ranking), *methods, *warnings, *filter(None, [self.decision])]
+        study = self.study
+        methods = [describe_methods(study.contrasts.values())] if study.contrasts else []
+        warnings = [f"Warning: {warning}." for warning in study.warnings]
+        return [*summarize_ranking(study), *methods, *warnings, *filter(None, [self.decision])]
 
     @property
     def remarks(self) -> list[str]:
         """Notes for the ranking table: the source of the seed variance, if it is borrowed, and `decision`."""
-        seed_variance, source_stage = self.ranking.noise, self.ranking.noise_source
-        return [
-            *([format_seed_variance(seed_variance, source_stage)] if seed_variance and source_stage else []),
-            *filter(None, [self.decision]),
-        ]
+        return list(filter(None, [self.study.noise_source and format_seed_variance(self.study), self.decision]))
 
     def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
         """Return a configuration's entry in the ranking, or None if one of its seeds has no loss."""
         name = self.names.get(serialize_recipe(recipe))
-        return next((entry for entry in self.ranking.entries if entry.recipe == name), None)
+        return next((entry for entry in self.study.ranking if entry.recipe == name), None)
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the findings to JSON values.
@@ -64,11 +59,11 @@ class StageSignificance:
             `places` (the ranking's rows), `noise` (the seed variance), `lender` (the stage that the variance is
             borrowed from, if any) and `said` (the text summary).
         """
-        seed_variance = None if self.ranking.noise is None else to_strict(asdict(self.ranking.noise))
+        seed_variance = None if self.study.noise is None else to_strict(asdict(self.study.noise))
         return {
-            "places": self.ranking.rows(),
+            "places": [asdict(entry) for entry in self.study.ranking],
             "noise": seed_variance,
-            "lender": self.ranking.noise_source,
+            "lender": self.study.noise_source,
             "said": self.sentences,
         }
 
@@ -84,23 +79,16 @@ def assess_significance(
         stages: Stage name → its ranking and its promoted configurations.
     """
     recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
-    losses = {
-        name: {label: entry.losses for label, entry in recipes.items()} for name, recipes in recipes_by_stage.items()
-    }
-    variances = {
-        name: seed_variance
-        for name, stage_losses in losses.items()
-        if (seed_variance := estimate_moderated_variance(stage_losses))
-    }
-    # `spread_freedom` is the degrees of freedom of the variance estimate.
-    source_stage = max(variances, key=lambda name: variances[name].spread_freedom, default="")
+    studies = share_noise(
+        [
+            Study.from_losses({label: entry.losses for label, entry in recipes.items()}, name=f"stage {name}")
+            for name, recipes in recipes_by_stage.items()
+        ]
+    )
     results = {}
-    for name, (_, promoted) in stages.items():
-        ranking = rank_recipes(
-            losses[name], (variances[source_stage], f"stage {source_stage}") if source_stage else None
-        )
-        names = {serialize_recipe(entry.recipe): label for label, entry in recipes_by_stage[name].items()}
-        results[name] = StageSignificance(ranking, names, _describe_cutoff(ranking, recipes_by_stage[name], promoted))
+    for (name, recipes), study in zip(recipes_by_stage.items(), studies, strict=True):
+        names = {serialize_recipe(entry.recipe): label for label, entry in recipes.items()}
+        results[name] = StageSignificance(study, names, _describe_cutoff(study, recipes, stages[name][1]))
     return results
 
 
@@ -119,7 +107,7 @@ def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
     return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
-def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
+def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
     """Compare the worst promoted and the best rejected configuration in a sentence; return "" if either is missing."""
     promoted_labels = [
         next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)
@@ -133,13 +121,14 @@ def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], prom
     ]
     if not selected or not rejected:
         return ""
-    promoted_losses, rejected_losses = ranking.losses[selected[-1]], ranking.losses[rejected[0]]
+    promoted_losses, rejected_losses = study.losses[selected[-1]], study.losses[rejected[0]]
     gap = fmean(rejected_losses.values()) - fmean(promoted_losses.values())
     text = f"{selected[-1]} was promoted and {rejected[0]} was not"
-    if (contrast := ranking.contrast(selected[-1], rejected[0])) is None:
+    if (contrast := study.contrast(selected[-1], rejected[0])) is None:
         return (
             f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
             f"{max_sd_for_significance(gap, len(promoted_losses), len(rejected_losses)):.4f}."
         )
     estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
-    return f"{text}: {estimate}, {'significant' if contrast.p < 0.05 else 'not significant'} ({format_test(contrast)})."
+    verdict = "significant" if contrast.verdict() == "shown" else "not significant"
+    return f"{text}: {estimate}, {verdict} ({format_test(contrast)})."

@@ -10,8 +10,9 @@ from llama_c4.campaign.results import StageResult
 from llama_c4.campaign.tables import is_promoted
 from llama_c4.metrics.formatting import format_compact
 from llama_c4.report.plotting.palette import LIGHT_COLORS
-from llama_c4.studies.scaling.observations import observe_runs
+from llama_c4.studies.scaling.observations import observe
 from llama_c4.studies.scaling.prediction import Prediction
+from llama_c4.studies.study import Study
 
 FILE_NAME = "campaign.png"
 _PREDICTION_OFFSET = 1.05
@@ -27,7 +28,7 @@ def list_final_losses(stages: Sequence[StageResult]) -> list[tuple[int, float, b
             if ranked.rank is not None:
                 points += [
                     (observed.parameters, observed.loss, is_promoted(ranked.recipe, stage))
-                    for observed in observe_runs(runs)
+                    for observed in observe(Study.from_runs(runs))
                     if math.isfinite(observed.loss)
                 ]
     return points

@@ -13,12 +13,12 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.estimate import build_plan_without_schedule_checks
+from llama_c4.studies.loss_table.rows import parse_positive
 from llama_c4.studies.scaling.observations import (
     BUDGET_KEYS,
     Observation,
     Target,
     count_parameters,
-    parse_positive,
     select_settings,
 )
 from llama_c4.studies.scaling.prediction import select_inputs, select_recipes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from dataclasses import replace
 from pathlib import Path
 
 from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats
@@ -33,7 +34,6 @@ def run(args: Namespace) -> int:
     from llama_c4.runtime.atomic_io import format_strict_json
     from llama_c4.studies.method_descriptions import drop_redundant_columns
     from llama_c4.studies.question import write_question
-    from llama_c4.studies.setting_effects import Study
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
@@ -46,10 +46,8 @@ def run(args: Namespace) -> int:
         write_question(args.folder, args.ask)
         logger.info(f"Question recorded. When the runs have finished: llama-c4 card {quote_path(args.folder)}")
         return 0
-    if table is None:  # `noise` and `sd` below are the standard deviation of the loss across seeds
-        studies = read_studies(args.folder, noise=args.noise, paired=args.paired, pool_code=args.pool_code)
-    else:
-        studies = [Study("", (), table=table, sd=args.noise, paired=args.paired)]
+    studies = [table] if table else read_studies(args.folder, pool_code=args.pool_code)
+    studies = [replace(study, sd=args.noise, paired=args.paired) for study in studies]
     if args.format:
         results = build_table(studies)
         print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)

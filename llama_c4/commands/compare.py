@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
-from dataclasses import asdict, fields
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from llama_c4.commands.command import Command, add_pool_code, add_statistics_options, resolve_run_path
@@ -15,10 +15,10 @@ from llama_c4.commands.comparison_options import (
     add_pairing,
     add_table_options,
     check_format,
+    get_table_options,
     load_table,
 )
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
-from llama_c4.studies.loss_table.options import TableOptions
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -43,10 +43,10 @@ def run(args: Namespace) -> int:
     """
     from llama_c4.results.run_summary import find_run_folders
     from llama_c4.results.task_results import TASKS_FOLDER
-    from llama_c4.studies.comparison import compare, comparison_to_json
+    from llama_c4.studies.comparable_runs import read_comparable_runs
+    from llama_c4.studies.comparison import Comparison, comparison_to_json
     from llama_c4.studies.comparison_output import build_table, format_text
     from llama_c4.studies.method_descriptions import drop_redundant_columns
-    from llama_c4.studies.study import read_final_losses
     from llama_c4.studies.table_formats import print_table, render_table
     from llama_c4.studies.task_comparison import (
         TaskComparison,
@@ -63,9 +63,9 @@ def run(args: Namespace) -> int:
         return _compare_only_tasks(args, paths)
     if args.cache is not None and not all(path.is_dir() for path in paths):
         raise ConfigError("--cache: applies only to run folders, not to a table. Remove the option.")
-    final_losses = load_table(args, paths) or read_final_losses(paths, pool_code=args.pool_code, cache_dir=args.cache)
+    study = load_table(args, paths) or read_comparable_runs(paths, pool_code=args.pool_code, cache_dir=args.cache)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
-    comparison = compare(final_losses, tie=args.tie, noise=args.noise, paired=args.paired)
+    comparison = Comparison(replace(study, sd=args.noise, paired=args.paired), args.tie)
     if args.format:
         results = build_table(comparison)
         print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)
@@ -90,9 +90,7 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.table_formats import print_table
     from llama_c4.studies.task_comparison import build_comparison_table, compare_tasks
 
-    unused = [
-        name for name in ("noise", "cache", *(field.name for field in fields(TableOptions))) if getattr(args, name)
-    ]
+    unused = [*(name for name in ("noise", "cache") if getattr(args, name)), *get_table_options(args)]
     if flags := [f"--{name.replace('_', '-')}" for name in (*unused, *["tie"] * (args.tie != DEFAULT_TIE_MARGIN))]:
         raise ConfigError(f"{', '.join(flags)}: applies only to losses, not to tasks. Remove the option.")
     names = [name for word in args.tasks or () for name in word.split(",") if name]

@@ -8,63 +8,74 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
 
 if TYPE_CHECKING:
-    from llama_c4.studies.study import LossTable
+    from llama_c4.studies.study import Study
 
 RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, or one loss table (CSV, TSV or JSON Lines)"
 
 
-def add_table_options(parser: ArgumentParser) -> None:
-    """Add one option per field of `TableOptions`."""
+def add_table_options(parser: ArgumentParser, *, has_sizes: bool = False) -> None:
+    """Add the options for loss tables, with those for the columns of `scaling` if `has_sizes` is set."""
     group = parser.add_argument_group("loss tables", "Columns with common names are detected without these options.")
     help_text = "group runs by this column; repeat it for several hyperparameters"
     group.add_argument("--recipe-column", action="append", metavar="NAME", help=help_text)
     group.add_argument("--seed-column", metavar="NAME", help="read seeds from this column")
     group.add_argument("--loss-column", metavar="NAME", help="read final losses from this column")
     group.add_argument("--status-column", metavar="NAME", help="skip runs that this column marks failed or unfinished")
+    if has_sizes:
+        group.add_argument("--parameters-column", metavar="NAME", help="read parameter counts from this column")
+        group.add_argument("--tokens-column", metavar="NAME", help="read numbers of training tokens from this column")
+        group.add_argument("--lr-column", metavar="NAME", help="read learning rates from this column")
     help_text = f"reject tables with more than N runs; default: {MAX_RUNS}"
     group.add_argument("--max-table-runs", type=_parse_positive_int, metavar="N", help=help_text)
 
 
-def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = None) -> LossTable | None:
+def get_table_options(args: Namespace) -> dict[str, Any]:
+    """Return the options of `add_table_options` that were given."""
+    return {key: x for key, x in vars(args).items() if x is not None and key.endswith(("_column", "_table_runs"))}
+
+
+def load_study(args: Namespace, paths: Sequence[Path], **options: Any) -> Study:
+    """Read a command's loss table or run folders; see `load_table`."""
+    from llama_c4.results.run_summary import read_folders
+    from llama_c4.studies.study import Study
+
+    study = load_table(args, paths, **options) or Study.from_runs(read_folders(paths, pool_code=args.pool_code))
+    return replace(study, sd=args.noise)
+
+
+def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Study | None:
     """Read the loss table among a command's paths, or return None if all are folders.
 
-    The caller must print the table's `warnings`: they name the skipped rows.
+    The caller must print the study's `notes`: they name the skipped rows.
 
     Args:
         args: Parsed arguments, including those of `add_table_options`.
         paths: Run folders, or one table.
-        over: The swept hyperparameter given to `--over`. If the table has a column of that name, the configurations'
-            labels include `NAME=VALUE`.
+        options: Fields of `TableOptions` that the command sets itself.
 
     Raises:
         DataError: The table is invalid or not the only path, or a table option was given without a table.
     """
-    from llama_c4.studies.loss_table.reader import read_table
+    from llama_c4.studies.study import Study
 
-    table = find_table(args, paths)
-    return None if table is None else read_table(*table, over=over)
-
-
-def find_table(args: Namespace, paths: Sequence[Path]) -> tuple[Path, TableOptions] | None:
-    """Return the loss table among a command's paths with its options, or None if all paths are folders."""
-    options = {field.name: value for field in fields(TableOptions) if (value := getattr(args, field.name)) is not None}
+    given = get_table_options(args)
     files = [path for path in paths if path.exists() and not path.is_dir()]  # includes pipes, such as /dev/stdin
     if files and len(paths) > 1:
         raise DataError(f"{files[0]}: a table cannot be combined with other paths. Pass one table, or only folders.")
     if files and args.pool_code:
         raise DataError(f"--pool-code: applies only to run folders, but {files[0]} is a table. Remove the option.")
     if files:
-        return files[0], TableOptions(**options)
-    if options:
-        flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
+        return Study.from_table(files[0], TableOptions(**given, **options))
+    if given:
+        flags = ", ".join(f"--{name.replace('_', '-')}" for name in given)
         raise DataError(f"{flags}: applies only to a loss table, but {paths[0]} is not a file. Remove the option.")
     return None
 

@@ -11,7 +11,7 @@ from llama_c4.commands.comparison_options import (
     add_format,
     add_table_options,
     check_format,
-    load_table,
+    load_study,
 )
 from llama_c4.log import get_logger
 
@@ -35,20 +35,13 @@ def run(args: Namespace) -> int:
         CheckpointError: A path contains no readable runs.
         DataError: The losses carry no information about the hyperparameter.
     """
-    from llama_c4.results.run_summary import merge_runs, scan
-    from llama_c4.studies.optima import estimate_optima, estimate_optima_from_table
+    from llama_c4.studies.optima import estimate_optima
     from llama_c4.studies.optima_output import format_optima, optima_to_json, tabulate_optima
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
     paths = [resolve_run_path(arg) for arg in args.rest]
-    # `over` is the hyperparameter's key, `tie` the equivalence margin, and `noise` a known standard deviation of the
-    # loss across seeds.
-    if table := load_table(args, paths, over=args.over):
-        result = estimate_optima_from_table(table, args.over, tie=args.tie, noise=args.noise)
-    else:
-        runs = merge_runs((run for path in paths for run in scan(path)), pool_code=args.pool_code)
-        result = estimate_optima(runs, args.over, tie=args.tie, noise=args.noise)
+    result = estimate_optima(load_study(args, paths, over=args.over), args.over, tie=args.tie)
     for warning in result.warnings:
         logger.warning(warning)
     if args.format:

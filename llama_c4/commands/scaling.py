@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats, resolve_run_path
-from llama_c4.commands.comparison_options import RUNS_OR_TABLE_HELP, add_table_options, find_table
+from llama_c4.commands.comparison_options import RUNS_OR_TABLE_HELP, add_table_options, load_study
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
 
@@ -33,7 +33,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_pool_code(parser)
-    add_table_options(parser)
+    add_table_options(parser, has_sizes=True)
 
 
 def run(args: Namespace) -> int:
@@ -43,9 +43,7 @@ def run(args: Namespace) -> int:
         ConfigError: The target is invalid, or its prediction cannot be recorded.
         DataError: The runs do not support any prediction.
     """
-    from llama_c4.results.final_losses import list_pooling_warnings
-    from llama_c4.results.run_summary import merge_runs, scan
-    from llama_c4.studies.scaling.observations import observe_runs, observe_table
+    from llama_c4.studies.scaling.observations import observe
 
     for arg in args.rest:
         if re.match(r"(parameters|tokens|model|training)[\w.]*=", arg) and not Path(arg).exists():
@@ -55,18 +53,14 @@ def run(args: Namespace) -> int:
         raise ConfigError("--record: needs a target. Add one, such as --predict model=90m.")
     if args.record and (len(paths) > 1 or paths[0].is_fifo() or paths[0].is_char_device()):
         raise ConfigError("--record: needs one folder or one table file, where the prediction is stored. Pass one.")
-    runs: list[RunSummary] = []
-    if table := find_table(args, paths):
-        observations, warnings = observe_table(*table)
-    else:
-        runs = merge_runs((run for path in paths for run in scan(path)), pool_code=args.pool_code)
-        observations, warnings = observe_runs(runs), list_pooling_warnings(runs)
-    for warning in warnings:
+    study = load_study(args, paths, has_sizes=True)
+    observations = observe(study)
+    for warning in study.notes:
         logger.warning(warning)
     if not observations:
         raise DataError(f"{paths[0]}: no run has a final loss yet. Check their progress with `llama-c4 runs`.")
     if args.predict:
-        _print_predictions(args, paths[0], observations, runs)
+        _print_predictions(args, paths[0], observations, study.runs)
     else:
         _print_scores(args, paths, observations)
     return 0
@@ -78,11 +72,11 @@ def _print_predictions(
     from llama_c4.campaign.targets import parse_targets
     from llama_c4.runtime.atomic_io import format_strict_json
     from llama_c4.studies.scaling.output import CAVEAT, format_scores, score_to_json
-    from llama_c4.studies.scaling.prediction import predict, score
+    from llama_c4.studies.scaling.prediction import predict_all, score
     from llama_c4.studies.scaling.records import has_started, write_record
 
     targets = parse_targets(args.predict, observations)
-    predictions = [predict(observations, target, noise=args.noise) for target in targets]
+    predictions = predict_all(observations, targets, noise=args.noise)
     if all(prediction.loss is None and prediction.lr is None for prediction in predictions):
         raise DataError(f"--predict {' '.join(args.predict)}: {predictions[0].reason}.")
     if args.record:

@@ -103,6 +103,11 @@ def to_strict(record: Record) -> dict[str, Any]:
     return strict
 
 
+def nonfinite_to_none(values: Record) -> dict[str, Any]:
+    """Replace NaN and infinity, which JSON cannot hold, with null."""
+    return {key: value for key, value in to_strict(values).items() if key in values}
+
+
 def from_strict(strict: Record) -> dict[str, Any]:
     """Restore the non-finite numbers that `to_strict` replaced."""
     nonfinite = {

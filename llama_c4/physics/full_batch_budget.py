@@ -19,7 +19,7 @@ from statistics import fmean
 import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
-from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
+from llama_c4.results.final_losses import Recipe, group_by_recipe
 from llama_c4.results.run_summary import scan
 
 MIN_BATCH_SIZES = 3
@@ -44,7 +44,7 @@ class UpdatesLaw:
         return self.s_min * (1 + self.b_noise / batch_tokens)
 
 
-def count_updates_to_loss(configuration: RecipeRuns, loss: float) -> float:
+def count_updates_to_loss(configuration: Recipe, loss: float) -> float:
     """Count the updates until a configuration's validation loss, averaged over its seeds, reaches `loss`.
 
     The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
@@ -60,9 +60,9 @@ def count_updates_to_loss(configuration: RecipeRuns, loss: float) -> float:
     return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
-def find_fastest_recipes(configurations: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
+def find_fastest_recipes(configurations: Sequence[Recipe], loss: float) -> dict[int, tuple[float, Recipe]]:
     """Map each batch size B that reached the loss without repeating data to S(B) and its fastest configuration."""
-    best: dict[int, tuple[float, RecipeRuns]] = {}
+    best: dict[int, tuple[float, Recipe]] = {}
     for configuration in configurations:
         settings, updates = configuration.runs[0].settings, count_updates_to_loss(configuration, loss)
         batch_tokens = settings["training.batch_tokens"]

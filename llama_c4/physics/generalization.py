@@ -17,7 +17,7 @@ from llama_c4.config.errors import UserError
 from llama_c4.metrics import formatting
 from llama_c4.report.plotting.palette import LIGHT_COLORS, MARKERS
 from llama_c4.report.plotting.render import Axes, render_custom_png
-from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
+from llama_c4.results.final_losses import Recipe, group_by_recipe
 from llama_c4.results.run_summary import RunSummary, scan
 
 HEADINGS = (
@@ -32,7 +32,7 @@ HEADINGS = (
 )
 
 
-def describe_data(configuration: RecipeRuns) -> str:
+def describe_data(configuration: Recipe) -> str:
     """Describe the training data of a configuration (runs that differ only in their seeds)."""
     settings = configuration.runs[0].settings
     fixed_tokens = settings.get("data.fixed_tokens")
@@ -42,7 +42,7 @@ def describe_data(configuration: RecipeRuns) -> str:
     return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed targets"
 
 
-def format_row(configuration: RecipeRuns) -> tuple[str, ...]:
+def format_row(configuration: Recipe) -> tuple[str, ...]:
     """Format one table row for `HEADINGS`. Losses are in nats per token, as mean ± standard deviation over seeds."""
     run = configuration.runs[0]
     return (
@@ -57,7 +57,7 @@ def format_row(configuration: RecipeRuns) -> tuple[str, ...]:
     )
 
 
-def _format_seed_mean(configuration: RecipeRuns, get_loss: Callable[[RunSummary], float | None]) -> str:
+def _format_seed_mean(configuration: Recipe, get_loss: Callable[[RunSummary], float | None]) -> str:
     losses = [loss for run in configuration.runs if (loss := get_loss(run)) is not None]
     if len(losses) < len(configuration.runs):
         return formatting.MISSING_VALUE_TEXT
@@ -71,7 +71,7 @@ def read_loss_pairs(run: RunSummary) -> list[tuple[float, float]]:
     return [(r["loss"], validation[r["update"]]) for r in sampled if r["update"] in validation]
 
 
-def draw(axes: Axes, configurations: Sequence[RecipeRuns]) -> None:
+def draw(axes: Axes, configurations: Sequence[Recipe]) -> None:
     """Draw one line per seed, colored by configuration, with a marker at its end. Training progresses to the right."""
     for index, configuration in enumerate(configurations):
         for seed, run in enumerate(configuration.runs):

@@ -28,7 +28,7 @@ from llama_c4.report.study_summary import build_studies, render_study_section
 from llama_c4.report.task_table import render_task_table
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.dynamics_records import load_dynamics
-from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
+from llama_c4.results.run_summary import RunSummary, read_folders
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
 from llama_c4.studies.question import read_question
 from llama_c4.studies.run_table import sort_by_rank
@@ -58,7 +58,9 @@ def write_report(
         TrainingError: The files cannot be written.
     """
     _check_out(out)
-    runs = sort_by_rank(_read_runs(run_dirs, pool_code=pool_code))
+    if not run_dirs:
+        raise CheckpointError("a report needs at least one run folder, such as outputs/demo")
+    runs = sort_by_rank(read_folders(run_dirs, pool_code=pool_code))
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
     records = score_records(run_dirs[0], runs) if len(run_dirs) == 1 else []
     front = join_markup(render_study_section(build_studies(runs), question), render_predictions(records))
@@ -129,19 +131,6 @@ def _check_out(out: Path) -> None:
         raise ConfigError(
             f"--out {out}: expected an HTML file, such as {out.with_suffix('.html')}. Add --format pdf for PDF figures."
         )
-
-
-def _read_runs(run_dirs: Sequence[Path], *, pool_code: bool) -> list[RunSummary]:
-    """Read the runs in all folders, without duplicates."""
-    runs: list[RunSummary] = []
-    for folder in run_dirs:
-        folder_runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
-        if not folder_runs:
-            raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
-        runs += folder_runs
-    if not runs:
-        raise CheckpointError("a report needs at least one run folder, such as outputs/demo")
-    return merge_runs(runs, pool_code=pool_code)
 
 
 def render_page(

@@ -17,10 +17,11 @@ from llama_c4.report.plotting.spec import LAYOUTS, Layout
 from llama_c4.report.run_details import render_legend_key
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.scaling import Z_95, extrapolate_size
-from llama_c4.studies.scaling.observations import observe_runs
+from llama_c4.studies.scaling.observations import observe
 from llama_c4.studies.scaling.output import CAVEAT, describe_record, describe_score, describe_target
 from llama_c4.studies.scaling.prediction import Score
 from llama_c4.studies.scaling.records import ScoredRecord, locate_records, read_records
+from llama_c4.studies.study import Study
 
 TITLE = "Predictions"
 CAPTION = (
@@ -31,7 +32,11 @@ CAPTION = (
 
 def score_records(folder: Path, runs: Sequence[RunSummary]) -> list[ScoredRecord]:
     """Score the predictions recorded in a folder against its runs."""
-    return read_records(folder, observe_runs(runs)) if folder.is_dir() and locate_records(folder).is_dir() else []
+    return (
+        read_records(folder, observe(Study.from_runs(runs)))
+        if folder.is_dir() and locate_records(folder).is_dir()
+        else []
+    )
 
 
 def format_predictions(records: Sequence[ScoredRecord]) -> list[str]:

@@ -6,61 +6,47 @@ of the validation split.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from llama_c4.metrics import formatting
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.run_details import render_scrolling_table
-from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
+from llama_c4.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
 from llama_c4.results.labels import find_differing_keys, format_setting_value, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
-from llama_c4.studies.ranking import CAPTION, RankingEntry, format_gap_to_best, format_loss_with_ci, rank_recipes
+from llama_c4.studies.ranking import CAPTION, format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.study import RankingEntry, Study
 
 MAX_ROWS = 50
 """Tables with more rows are collapsed."""
 
 
-def _get_final_subset_loss(run: RunSummary) -> float | None:
-    """Return the latest subset loss if the run has trained on all its tokens."""
-    return run.subset_loss if run.targets == run.total_targets else None
-
-
 def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
     """Render one row per configuration, best first; empty if no configuration has several finished seeds."""
-    recipes = group_by_recipe(runs)
     has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
-    get_loss, loss_heading = (
-        (get_final_loss, "final loss") if has_final_loss else (_get_final_subset_loss, "subset loss")
-    )
-    ranking = rank_recipes({recipe.label: recipe.collect_losses(get_loss) for recipe in recipes})
-    if all(entry.seeds == 1 for entry in ranking.entries):
+    get_loss, heading = (get_final_loss, "final loss") if has_final_loss else (get_final_subset_loss, "subset loss")
+    studies = {heading: Study.from_runs(runs, get_loss)}
+    if all(entry.seeds == 1 for entry in studies[heading].ranking):
         return EMPTY_MARKUP
-    columns = {loss_heading: {entry.recipe: entry for entry in ranking.entries}}
     if any(run.training_sample_loss is not None for run in runs):
-        columns["training sample"] = _rank_by(recipes, lambda run: run.training_sample_loss)
-        columns["min subset loss"] = _rank_by(recipes, lambda run: run.best_subset_loss)
-    return join_markup(element("h2", "Results across seeds"), _render_table(recipes, columns))
+        studies["training sample"] = Study.from_runs(runs, lambda run: run.training_sample_loss)
+        studies["min subset loss"] = Study.from_runs(runs, lambda run: run.best_subset_loss)
+    columns = {name: {entry.recipe: entry for entry in study.ranking} for name, study in studies.items()}
+    return join_markup(element("h2", "Results across seeds"), _render_table(studies[heading].recipes, columns))
 
 
-def _rank_by(recipes: Sequence[RecipeRuns], get_loss: Callable[[RunSummary], float | None]) -> dict[str, RankingEntry]:
-    ranking = rank_recipes({recipe.label: recipe.collect_losses(get_loss) for recipe in recipes})
-    return {entry.recipe: entry for entry in ranking.entries}
-
-
-def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[str, RankingEntry]]) -> Markup:
+def _render_table(recipes: Sequence[Recipe], columns: Mapping[str, Mapping[str, RankingEntry]]) -> Markup:
     """Render one row per configuration with the settings that differ, sorted by the first loss column."""
     (loss_heading, main_entries), *other_columns = columns.items()
     order = {recipe: index for index, recipe in enumerate(main_entries)}
-    keys = find_differing_keys(
-        [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for r in recipes]
-    )
+    keys = [key for key in find_differing_keys([r.settings for r in recipes]) if key not in (SEED_KEY, DATA_SEED)]
     headings = [element("th", spell_key(key)) for key in keys]
     headings += [element("th.number", loss_heading), element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", heading) for heading in (*(heading for heading, _ in other_columns), "seeds")]
     rows = []
     for recipe in sorted(recipes, key=lambda recipe: order.get(recipe.label, len(order))):
         entry = main_entries.get(recipe.label)
-        cells = [element("td.setting", format_setting_value(recipe.runs[0].settings, key)) for key in keys]
+        cells = [element("td.setting", format_setting_value(recipe.settings, key)) for key in keys]
         cells += [
             element("td.number", format_loss_with_ci(entry)),
             element("td", "yes" if entry and entry.may_be_best else ""),
@@ -77,7 +63,7 @@ def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[s
     return join_markup(table, element("p.muted", CAPTION))
 
 
-def _format_seed_counts(recipe: RecipeRuns) -> str:
+def _format_seed_counts(recipe: Recipe) -> str:
     """Format the number of runs (for branches, of trunks), and how many of them diverged or are unfinished."""
     diverged = sum(run.is_diverged for run in recipe.runs)
     unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)  # `draw` is a run's seeds

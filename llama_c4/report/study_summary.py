@@ -19,15 +19,16 @@ from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import escape_markdown, format_count, format_duration, quote_path
 from llama_c4.metrics import formatting
+from llama_c4.metrics.records import nonfinite_to_none
 from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.report.predictions import format_predictions, score_records
 from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import format_evaluate_command
+from llama_c4.results.final_losses import format_evaluate_command, get_final_loss
 from llama_c4.results.labels import spell_key
 from llama_c4.results.run_summary import RunSummary, scan
+from llama_c4.stats.multiple_comparisons import Verdict
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
-from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.method_descriptions import (
     TEST_COLUMNS,
     build_contrast_cells,
@@ -36,9 +37,16 @@ from llama_c4.studies.method_descriptions import (
     format_interval,
 )
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import Ranking, RankingEntry, advise_on_contender
+from llama_c4.studies.ranking import advise_on_contender
 from llama_c4.studies.scaling.output import records_to_json
-from llama_c4.studies.setting_effects import SettingEffect, Study, group_into_studies
+from llama_c4.studies.setting_effects import (
+    SettingEffect,
+    find_boundary_optima,
+    find_fixed_settings,
+    list_diverging_values,
+    list_effects,
+)
+from llama_c4.studies.study import Study, share_noise
 from llama_c4.studies.table_formats import Cell, Number, Table
 
 MAX_EFFECT_ROWS = 12
@@ -59,6 +67,7 @@ VERDICT_LABELS = {
     "undecided": "inconclusive",
     "observed": "not tested",
 }
+_PIPE = r"\|"
 LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "selection bias", "made by": "provenance"}
 """JSON key → its label on the card, for the keys whose label is different."""
 TABLE_CAPTION = (
@@ -67,16 +76,8 @@ TABLE_CAPTION = (
 )
 
 
-def read_studies(
-    folder: Path, *, noise: float | None = None, paired: bool | None = None, pool_code: bool = False
-) -> list[Study]:
-    """Read the studies below a folder: one per corpus and, for a campaign, per stage.
-
-    Args:
-        folder: A folder of runs, or a campaign's folder.
-        noise: Known standard deviation across seeds, which replaces the estimates.
-        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
-        pool_code: Treat runs that differ only in their user code as one recipe.
+def read_studies(folder: Path, *, pool_code: bool = False) -> list[Study]:
+    """Read the studies below a folder of runs: one per corpus and, for a campaign, per stage.
 
     Raises:
         CheckpointError: The folder has neither runs nor a research question registered with `--ask`.
@@ -84,8 +85,7 @@ def read_studies(
     runs = scan(folder, pool_code=pool_code)
     if not runs and read_question(folder) is None:
         raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
-    groups = build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
-    return [dataclasses.replace(study, sd=noise, paired=paired) for study in groups]
+    return build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
 
 
 def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[Study]:
@@ -93,15 +93,13 @@ def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> l
     if is_campaign:
         runs = sorted(runs, key=lambda run: str(run.lineage[0].get("time")) if run.lineage else "")
     corpora = group_by_corpus(runs)
-    corpus_by_path = (
-        {run.path: name for name, corpus_runs in corpora.items() for run in corpus_runs} if len(corpora) > 1 else {}
-    )
-
-    def group(run: RunSummary) -> str:
+    corpus_by_path = {run.path: name for name, group in corpora.items() for run in group if len(corpora) > 1}
+    groups: dict[str, list[RunSummary]] = {}
+    for run in runs:
         stage = f"stage {run.path.parent.name}" if is_campaign else ""
-        return ", ".join(filter(None, (stage, corpus_by_path.get(run.path, ""))))
-
-    return group_into_studies(runs, group=group, share_noise=not corpus_by_path)  # seed variance depends on the corpus
+        groups.setdefault(", ".join(filter(None, (stage, corpus_by_path.get(run.path)))), []).append(run)
+    studies = [Study.from_runs(group, name=name) for name, group in groups.items()]
+    return studies if corpus_by_path else share_noise(studies)  # seed variance depends on the corpus
 
 
 # --- prose ------------------------------------------------------------------------------------------------------------
@@ -109,19 +107,18 @@ def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> l
 
 def describe_study(study: Study) -> Iterator[tuple[str, str]]:
     """Yield (JSON key, description) pairs in page order."""
-    ranking = study.ranking
-    if ranking.entries:
+    if study.ranking:
         yield "best", _describe_best(study)
         yield "next", "; ".join(_suggest_next_steps(study))
-        yield "noise", _describe_seed_variance(ranking)
-    if ranking.runner_up_difference is not None:
+        yield "noise", _describe_seed_variance(study)
+    if study.runner_up_difference is not None:
         yield (
             "power",
-            f"{ranking.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
+            f"{study.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
         )
-        yield "search", _describe_selection_bias(ranking)
-    if ranking.contrasts:
-        yield "methods", describe_methods(ranking.contrasts.values()).removesuffix(".")
+        yield "search", _describe_selection_bias(study)
+    if study.contrasts:
+        yield "methods", describe_methods(study.contrasts.values()).removesuffix(".")
     if not study.runs:
         return
     yield "held fixed, so not tested", _describe_fixed_settings(study)
@@ -131,8 +128,7 @@ def describe_study(study: Study) -> Iterator[tuple[str, str]]:
 
 
 def _describe_best(study: Study) -> str:
-    ranking = study.ranking
-    best, *others = ranking.entries
+    best, *others = study.ranking
     # `reach` is the half-width of the mean's 95% confidence interval (CI).
     interval = "" if best.reach is None else f", 95% CI [{best.loss - best.reach:.4f}, {best.loss + best.reach:.4f}]"
     text = (
@@ -140,66 +136,49 @@ def _describe_best(study: Study) -> str:
     )
     if not others:
         return f"{text}. No other recipe has finished, so nothing is compared"
-    if ranking.noise is None:
+    if study.noise is None:
         return f"{text}. The differences are not tested"
-    equivalent = [_format_recipe(entry.recipe) for entry in others if _is_equivalent(entry)]
-    inconclusive = [
-        _format_recipe(entry.recipe) for entry in others if not _is_equivalent(entry) and not _is_worse(entry)
-    ]
-    groups = {"Equivalent: ": equivalent, "Inconclusive: ": inconclusive}
+    labels: dict[Verdict | None, list[str]] = {"equal": [], "undecided": [], "shown": []}
+    for entry in others:
+        labels[study.verdict(entry.recipe, "relevance") or "undecided"].append(_format_recipe(entry.recipe))
+    groups = {"Equivalent: ": labels["equal"], "Inconclusive: ": labels["undecided"]}
     parts = [text, *(f"{prefix}{_format_list(names)}" for prefix, names in groups.items() if names)]
-    if len(equivalent) + len(inconclusive) < len(others):
-        parts.append("All other ranked recipes are significantly worse")
-    return ". ".join(parts)
-
-
-def _is_equivalent(entry: RankingEntry) -> bool:
-    """Check whether the CI of the gap to the best (`behind_low`, `behind_high`) is within the equivalence margin."""
-    return (
-        entry.behind_low is not None and max(abs(entry.behind_low), abs(entry.behind_high or 0.0)) <= DEFAULT_TIE_MARGIN
-    )
-
-
-def _is_worse(entry: RankingEntry) -> bool:
-    """Check whether a configuration is significantly worse than the best and not equivalent to it."""
-    return entry.may_be_best is False and (entry.behind_high is None or entry.behind_high > DEFAULT_TIE_MARGIN)
+    return ". ".join(parts + (["All other ranked recipes are significantly worse"] if labels["shown"] else []))
 
 
 def _suggest_next_steps(study: Study) -> Iterator[str]:
     """Yield suggestions for further runs."""
-    ranking = study.ranking
-    for key, end in study.boundary_optima.items():
+    for key, end in find_boundary_optima(study).items():
         direction = "higher" if end == "highest" else "lower"
         yield f"the loss is still decreasing at the {end} {_format_code(spell_key(key))}: try {direction} values"
-    best, runner_up = ranking.entries[0], ranking.runner_up_difference
-    if len(ranking.entries) < 2:
+    best, runner_up = study.ranking[0], study.runner_up_difference
+    if len(study.ranking) < 2:
         yield "run a second recipe for comparison"
     elif runner_up is None:
         yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
-    elif not ranking.contenders:
+    elif not study.contenders:
         yield f"rerun {_format_recipe(best.recipe)} on new seeds before reporting its loss"
     else:
         yield (
-            f"for {_format_recipe(best.recipe)} and {_format_recipe(ranking.contenders[0])}, "
-            f"{advise_on_contender(ranking)}"
+            f"for {_format_recipe(best.recipe)} and {_format_recipe(study.contenders[0])}, {advise_on_contender(study)}"
         )
 
 
-def _describe_seed_variance(ranking: Ranking) -> str:
-    if ranking.noise is None:
+def _describe_seed_variance(study: Study) -> str:
+    if study.noise is None:
         return "unknown, because no recipe has two seeds with different losses"
-    text = describe_noise(ranking.noise, ranking.noise_source and f"of {_format_code(ranking.noise_source)}")
-    return f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)" if ranking.noise.is_uneven else text
+    text = describe_noise(study.noise, study.noise_source and _format_code(study.noise_source))
+    return f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)" if study.noise.is_uneven else text
 
 
-def _describe_selection_bias(ranking: Ranking) -> str:
-    best, *others = ranking.entries
+def _describe_selection_bias(study: Study) -> str:
+    best, *others = study.ranking
     text = (
-        f"the lowest of {len(ranking.entries):,} means is about {ranking.selection_bias:.4f} too low if all recipes "
+        f"the lowest of {len(study.ranking):,} means is about {study.selection_bias:.4f} too low if all recipes "
         "are equal"
     )
-    shared_seeds = {seed for entry in others for seed in ranking.losses[entry.recipe]}
-    extra_seed_losses = [loss for seed, loss in ranking.losses[best.recipe].items() if seed not in shared_seeds]
+    shared_seeds = {seed for entry in others for seed in study.losses[entry.recipe]}
+    extra_seed_losses = [loss for seed, loss in study.losses[best.recipe].items() if seed not in shared_seeds]
     if not 0 < len(extra_seed_losses) < best.seeds:
         return text
     return (
@@ -209,7 +188,7 @@ def _describe_selection_bias(ranking: Ranking) -> str:
 
 
 def _describe_fixed_settings(study: Study) -> str:
-    fixed_settings = study.fixed_settings
+    fixed_settings = find_fixed_settings(study)
     # The name `custom` is the same for all classes, so only a shared class is held fixed.
     keys = (k.replace(".name", ".class_path") if fixed_settings.get(k) == "custom" else k for k in IMPORTANT_KEYS)
     listed_keys = [key for key in keys if fixed_settings.get(key, "null") != "null"][:10]
@@ -220,13 +199,15 @@ def _describe_fixed_settings(study: Study) -> str:
     return ", ".join([*parts, *([f"{num_unlisted} more settings"] if num_unlisted else [])])
 
 
+def _list_missing_runs(study: Study) -> list[RunSummary]:
+    """List the runs without a finite final loss."""
+    return [run for run in study.runs if (loss := get_final_loss(run)) is None or not math.isfinite(loss)]
+
+
 def _describe_missing_runs(study: Study) -> str:
-    runs = [f"{_format_code(name)} {_escape_backticks(state)}" for name, state in study.missing_runs.items()]
-    diverging = (
-        f". No recipe with {_format_list([_format_code(value) for value in study.diverging_values])} has finished"
-        if study.diverging_values
-        else ""
-    )
+    runs = [f"{_format_code(run.name)} {_escape_backticks(run.state)}" for run in _list_missing_runs(study)]
+    values = [_format_code(value) for value in list_diverging_values(study)]
+    diverging = f". No recipe with {_format_list(values)} has finished" if values else ""
     text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {_format_list(runs)}{diverging}" if runs else "none"
     command = format_evaluate_command(study.runs)
     return f"{text}. Finished runs get their final loss from {_format_code(command)}" if command else text
@@ -238,8 +219,7 @@ def _describe_cost(study: Study) -> str:
 
     total = seconds(study.runs)
     text = f"{format_count(len(study.runs), 'run')}, {format_duration(total)} in total"
-    worse = [entry.recipe for entry in study.ranking.entries if _is_worse(entry)]
-    seconds_on_worse = sum(seconds(study.recipes[recipe].runs) for recipe in worse)
+    seconds_on_worse = sum(seconds(r.runs) for r in study.recipes if study.verdict(r.label, "relevance") == "shown")
     return f"{text}, {seconds_on_worse / total:.0%} of it on significantly worse recipes" if seconds_on_worse else text
 
 
@@ -268,7 +248,7 @@ def _describe_question(question: Mapping[str, str] | None) -> str:
 
 def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
     """Format an effect for the columns in `HEADER`."""
-    contrast = study.ranking.contrasts.get(effect.recipe)
+    contrast = study.contrasts.get(effect.recipe)
     interval = format_interval(contrast.interval) if contrast else "unknown"
     df, p = Number(contrast.difference.freedom if contrast else None, ".1f"), Number(effect.p, "p")
     value, best = _format_override(effect.setting, effect.value), _format_code(effect.best)
@@ -282,13 +262,15 @@ def _format_result(effect: SettingEffect) -> str:
 
 def _build_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
     """Build the paragraphs before the first study, as unescaped plain text."""
-    return [_describe_question(question), *([TABLE_CAPTION] if any(study.effects for study in all_studies) else [])]
+    return [_describe_question(question), *([TABLE_CAPTION] if any(map(list_effects, all_studies)) else [])]
 
 
-def _describe_omitted_rows(study: Study) -> list[str]:
-    """Return a note on the number of effects that the table omits, if any."""
-    num_omitted = len(study.effects) - MAX_EFFECT_ROWS
-    return [f"{format_count(num_omitted, 'more row')} in the `--json` output."] if num_omitted > 0 else []
+def _format_rows(study: Study) -> tuple[list[tuple[str, ...]], list[str]]:
+    """Format the effects that the table shows, and a note on the number that it omits, if any."""
+    effects = list_effects(study)
+    num_omitted = len(effects) - MAX_EFFECT_ROWS
+    notes = [f"{format_count(num_omitted, 'more row')} in the `--json` output."] if num_omitted > 0 else []
+    return [_format_row(study, effect) for effect in effects[:MAX_EFFECT_ROWS]], notes
 
 
 def _format_override(key: str, value: str) -> str:
@@ -328,19 +310,16 @@ def build_table(all_studies: Sequence[Study]) -> Table:
     rows: list[list[Cell]] = []
     notes = [TABLE_CAPTION]
     for study in all_studies:
-        contrasts = study.ranking.contrasts
-        for effect in study.effects:
+        contrasts = study.contrasts
+        for effect in list_effects(study):
             numbers = Number(effect.seeds, "d"), Number(effect.costs, "+.4f")
             test = build_contrast_cells(contrasts.get(effect.recipe))
             rows.append(
                 [study.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
             )
         texts = [describe_methods(contrasts.values()), *(f"Warning: {warning}" for warning in study.warnings)]
-        texts += (
-            [f"Warning: {format_count(len(study.missing_runs), 'run')} without a final loss"]
-            if study.missing_runs
-            else []
-        )
+        if missing := _list_missing_runs(study):
+            texts.append(f"Warning: {format_count(len(missing), 'run')} without a final loss")
         notes += [f"{study.name}: {text}" if study.name else text for text in texts]
     header = ["study", "setting", "value", "best value", "n", "difference", *TEST_COLUMNS, "result"]
     first_column = 0 if any(study.name for study in all_studies) else 1
@@ -357,13 +336,13 @@ def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) ->
     for study in all_studies:
         if study.name:
             parts.append(f"## {escape_markdown(formatting.escape_control_characters(study.name))}")
-        if study.effects:
-            rows = [
-                [cell.replace("|", r"\|") for cell in _format_row(study, effect)]
-                for effect in study.effects[:MAX_EFFECT_ROWS]
-            ]
+        rows, notes = _format_rows(study)
+        if rows:
             lines = [HEADER, ["---:" if is_number else "---" for is_number in IS_NUMERIC_COLUMN], *rows]
-            parts += ["\n".join(f"| {' | '.join(line)} |" for line in lines), *_describe_omitted_rows(study)]
+            parts += [
+                "\n".join(f"| {' | '.join(cell.replace('|', _PIPE) for cell in line)} |" for line in lines),
+                *notes,
+            ]
         items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in describe_study(study)]
         items += [
             f"* **warning**: {escape_markdown(formatting.escape_control_characters(warning))}"
@@ -388,24 +367,19 @@ def card_to_json(folder: Path, all_studies: Sequence[Study] | None = None) -> di
 
 
 def _study_to_json(study: Study) -> dict[str, Any]:
-    noise = study.ranking.noise
+    noise = study.noise
     losses = {} if study.is_mean else study.losses
     return {
         "name": study.name,
-        "noise": noise and _nonfinite_to_none(dataclasses.asdict(noise)),
-        "recipes": study.ranking.rows(),
+        "noise": noise and nonfinite_to_none(dataclasses.asdict(noise)),
+        "recipes": [dataclasses.asdict(entry) for entry in study.ranking],
         "losses": {
-            label: _nonfinite_to_none({format_seed(seed): loss for seed, loss in runs.items()})
-            for label, runs in losses.items()
+            label: nonfinite_to_none({str(seed): loss for seed, loss in runs.items()}) for label, runs in losses.items()
         },
-        "claims": [dataclasses.asdict(effect) | {"verdict": effect.verdict} for effect in study.effects],
+        "claims": [dataclasses.asdict(effect) for effect in list_effects(study)],
         "facts": dict(describe_study(study)),
         "warnings": study.warnings,
     }
-
-
-def _nonfinite_to_none(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: None if isinstance(x, float) and not math.isfinite(x) else x for key, x in values.items()}
 
 
 def render_study_section(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> Markup:
@@ -424,11 +398,12 @@ def _render_study(study: Study) -> Markup:
     ]
     items += [("warning", formatting.escape_control_characters(warning)) for warning in study.warnings]
     fact_list = element("ul", [element("li", element("strong", label), ": ", text) for label, text in items])
-    if not study.effects:
+    rows, notes = _format_rows(study)
+    if not rows:
         return join_markup(title, fact_list)
-    rows = [_render_row("td", _format_row(study, effect)) for effect in study.effects[:MAX_EFFECT_ROWS]]
-    table = render_scrolling_table(element("thead", _render_row("th", HEADER)), element("tbody", rows))
-    omitted_note = [element("p.muted", _render_code_spans(text)) for text in _describe_omitted_rows(study)]
+    body = element("tbody", [_render_row("td", row) for row in rows])
+    table = render_scrolling_table(element("thead", _render_row("th", HEADER)), body)
+    omitted_note = [element("p.muted", _render_code_spans(text)) for text in notes]
     return join_markup(title, table, omitted_note, fact_list)
 
 

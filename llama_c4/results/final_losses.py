@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 from llama_c4.config.formatting import quote_path
 from llama_c4.metrics.formatting import escape_control_characters
@@ -23,35 +24,46 @@ from llama_c4.results.sources import DATA_SEED, SEED_KEY, get_seeds, list_branch
 from llama_c4.stats.seed_variance import NEAR_BEST_MARGIN
 
 _MAX_LISTED_RUNS = 4
+GetLoss = Callable[[RunSummary], float | None]
 
 
 @dataclass(frozen=True)
-class RecipeRuns:
-    """Runs that differ only in their seeds.
+class Recipe:
+    """Runs, or rows of a loss table, that differ only in their seeds.
 
     Attributes:
         label: The settings that distinguish the configuration from the others; empty if it is the only configuration.
+        losses: Seed → final loss, in nats per token; NaN if the run diverged. Runs without a loss are omitted.
+        settings: The first run's settings. For a table, the text of the label's settings; see `labels.parse_label`.
+        runs: All runs, including unfinished runs; empty for a table.
+        sd: The standard deviation across seeds that a table of means reports.
+        size: The `parameters`, `tokens` and `lr` of a table's rows, if they were read.
     """
 
     label: str
-    runs: tuple[RunSummary, ...]
+    losses: Mapping[Hashable, float]
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    runs: Sequence[RunSummary] = ()
+    sd: float | None = None
+    size: Mapping[str, float] = field(default_factory=dict)
 
-    @property
-    def losses(self) -> dict[Hashable, float]:
-        """Seed → final loss on the full validation split, in nats per token; NaN if the run diverged.
+    @classmethod
+    def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
+        """Collect one loss per seed. The branches of one trunk are not independent, so they give their mean."""
+        losses = {
+            run.path: loss for run in runs if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
+        }
+        groups = group_by_seed([run for run in runs if run.path in losses])
+        means = {seed: fmean(losses[run.path] for run in group) for seed, group in groups.items()}
+        return cls(label, means, runs[0].settings, runs)
 
-        Runs without a final loss are omitted. If several runs have the same seed, the first is used. Branches of one
-        trunk with different seeds of their own give one loss, their mean.
-        """
-        return self.collect_losses(get_final_loss)
 
-    def collect_losses(self, get_loss: Callable[[RunSummary], float | None]) -> dict[Hashable, float]:
-        """Map seeds to losses like `losses`, but take each run's loss from `get_loss`."""
-        losses: dict[Hashable, dict[Hashable, float]] = {}
-        for run in self.runs:
-            if (loss := math.nan if run.is_diverged else get_loss(run)) is not None:
-                losses.setdefault(run.draw, {}).setdefault(get_seeds(run.settings), loss)
-        return {seed: fmean(dependent.values()) for seed, dependent in losses.items()}
+def group_by_seed(runs: Sequence[RunSummary]) -> dict[Hashable, list[RunSummary]]:
+    """Group a recipe's runs by the seed that pairs them, dropping repeats. Only branches give groups of several."""
+    groups: dict[Hashable, dict[Hashable, RunSummary]] = {}
+    for run in runs:
+        groups.setdefault(run.draw, {}).setdefault(get_seeds(run.settings), run)
+    return {seed: list(group.values()) for seed, group in groups.items()}
 
 
 def get_final_loss(run: RunSummary) -> float | None:
@@ -68,9 +80,20 @@ def get_final_loss(run: RunSummary) -> float | None:
     return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
 
 
+def get_final_subset_loss(run: RunSummary) -> float | None:
+    """Return a finished run's last loss on the validation subset. For an unfinished run, a full loss may follow."""
+    return run.subset_loss if run.result.get("status") == "finished" else None
+
+
 def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
-    """Warn about runs that have different code, or that are not independent."""
-    return [*list_code_warnings(runs), *list_branch_warnings(runs)]
+    """Warn about runs that have different code or precisions, or that are not independent."""
+    warnings = [*list_code_warnings(runs), *list_branch_warnings(runs)]
+    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
+    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
+    if len(precisions) > 1:
+        examples = escape_control_characters(" and ".join(f"{kind} ({name})" for kind, name in precisions.items()))
+        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
+    return warnings
 
 
 def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
@@ -81,7 +104,7 @@ def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
     return escape_control_characters(f"llama-c4 evaluate {' '.join(paths)}") if paths else ""
 
 
-def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
+def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
     """Group runs by configuration, in order of first appearance."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
@@ -92,16 +115,16 @@ def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
         build_run_labels(settings), lambda indices: shorten_names([recipes[index][0].name for index in indices])
     )
     names = disambiguate(names, lambda indices: [str(recipes[index][0].path) for index in indices])
-    return [RecipeRuns(name, tuple(group)) for name, group in zip(names, recipes, strict=True)]
+    return [Recipe.from_runs(name, group, get_loss) for name, group in zip(names, recipes, strict=True)]
 
 
-def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRuns]:
+def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[Recipe]:
     """Find the configurations on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     groups: dict[str, list[RunSummary]] = {}
     # Also group by parent folder, because runs in different folders may have been trained with different code.
     for run in next(iter(group_by_corpus(merge_runs(runs)).values())):
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
-    recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
+    recipes = [Recipe.from_runs(name, group, get_final_loss) for name, group in groups.items()]
     return [
         recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR_BEST_MARGIN
     ]

@@ -28,6 +28,8 @@ _TARGET_SUFFIXES = (".class_path", "._target_")
 _GROUP_NAME_KEYS = tuple(f"{group}.name" for group in CUSTOM_GROUPS)
 _METHOD_KEYS = ("topology.local_steps", "topology.outer.lr")
 """Settings that, like a name, distinguish training methods."""
+# A comma separates parts, unless a digit follows it or it is within brackets.
+_LABEL_PART = re.compile(r"((?:[^\s,=]|,(?=\d))+)(=\[[^]]*]|=\([^)]*\)|=(?:[^\s,]|,(?=\d))*)?")
 _RESERVED_MODEL_KEYS = ("model.name", "model.vocab_size", "model.context_length")
 
 
@@ -191,6 +193,16 @@ def _shorten_value(key: str, value: str) -> str:
     return value if len(value) <= _MAX_VALUE_CHARS else f"…{value[1 - _MAX_VALUE_CHARS :]}"
 
 
+def parse_label(label: str) -> dict[str, Any]:
+    """Split a label such as `muon lr=0.02` into key → text. A word without a value, such as `muon`, maps to `...`."""
+    return {key: value[1:] if value else ... for key, value in _LABEL_PART.findall(label)}
+
+
+def join_label(settings: Settings) -> str:
+    """Invert `parse_label`."""
+    return " ".join(key if value is ... else f"{key}={value}" for key, value in settings.items())
+
+
 def disambiguate(names: Sequence[str], get_suffixes: Callable[[list[int]], Sequence[str]]) -> list[str]:
     """Append a suffix to duplicate names if the suffixes distinguish them.
 
@@ -213,6 +225,8 @@ def disambiguate(names: Sequence[str], get_suffixes: Callable[[list[int]], Seque
 # --- names ------------------------------------------------------------------------------------------------------------
 
 MAX_NAME_CHARS = 76
+GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
+"""Matches the seeds and the recipe hash at the end of a generated run name."""
 _RECIPE_HASH = re.compile("[0-9a-f]{8}")
 
 

@@ -415,6 +415,18 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     return merge_runs(runs, pool_code=pool_code)
 
 
+def read_folder(folder: Path) -> list[RunSummary]:
+    """Read a run folder, or the runs below a folder. Raises CheckpointError if there are none."""
+    if runs := [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder):
+        return runs
+    raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
+
+
+def read_folders(folders: Sequence[Path], *, pool_code: bool = False) -> list[RunSummary]:
+    """Read the runs of several folders, without duplicates; see `read_folder`."""
+    return merge_runs((run for folder in folders for run in read_folder(folder)), pool_code=pool_code)
+
+
 def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[RunSummary]:
     """Combine runs that were read separately: remove duplicates, and distinguish their code and their sources."""
     return relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))

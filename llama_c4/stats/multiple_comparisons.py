@@ -9,12 +9,17 @@ import math
 from dataclasses import dataclass
 from functools import cache, cached_property
 from statistics import fmean
+from typing import Literal
 
 import numpy as np
 
 from llama_c4.stats.distributions import build_scale_quadrature, find_root, t_quantile, tukey_critical, tukey_tail
 from llama_c4.stats.seed_variance import Losses, SeedVariance, select_non_diverged_recipes
-from llama_c4.stats.t_tests import Difference, compare_means
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
+
+Verdict = Literal["shown", "equal", "undecided"]
+"""JSON values for significant, equivalent and inconclusive."""
+Rule = Literal["significance", "relevance"]
 
 
 @dataclass(frozen=True)
@@ -41,6 +46,20 @@ class Contrast:
     def p(self) -> float:
         """The adjusted two-sided p-value."""
         return tukey_tail(self.difference.t, self.recipes, self.difference.freedom)
+
+    def verdict(self, tie: float = DEFAULT_TIE_MARGIN, rule: Rule = "significance") -> Verdict:
+        """Classify the difference: significant if `interval` excludes 0, equivalent if it is within ±`tie`.
+
+        Args:
+            rule: Decides the case in which both hold. With `relevance`, the difference is equivalent. With
+                `significance`, it is significant, and the equivalence of only two configurations is judged by the 90%
+                interval (two one-sided tests).
+        """
+        is_significant = self.interval[0] > 0 or self.interval[1] < 0
+        if is_significant and rule == "significance":
+            return "shown"
+        bounds = self.difference.interval(0.9) if rule == "significance" and self.recipes == 2 else self.interval
+        return "equal" if max(map(abs, bounds)) <= tie else "shown" if is_significant else "undecided"
 
 
 def order_by_mean(losses: Losses) -> list[str]:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from statistics import fmean, variance
-from typing import Any, Literal
+from typing import Any
 
 from llama_c4.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
 from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, SeedVariance, Variance, moderate, sample_variance
@@ -18,8 +18,6 @@ DEFAULT_TIE_MARGIN = 0.005
 """Default equivalence margin (`--tie`), in nats per token: smaller loss differences are considered negligible."""
 MIN_PARTIAL_PAIRS = 3
 """Minimum number of shared seeds for a paired test that leaves out unmatched runs."""
-Verdict = Literal["shown", "equal", "undecided"]
-"""JSON values for significant, equivalent and inconclusive."""
 Runs = Mapping[Any, float]
 """Seed → final loss of a configuration, all finite."""
 
@@ -65,17 +63,6 @@ class Difference:
     def p(self) -> float:
         """The two-sided p-value."""
         return t_tail(self.t, self.freedom)
-
-    def verdict(self, tie: float = DEFAULT_TIE_MARGIN) -> Verdict:
-        """Classify the difference by its confidence interval (CI).
-
-        Returns:
-            `shown` (significant) if the 95% CI excludes 0, `equal` if the 90% CI is within the equivalence margin
-            ±`tie` (two one-sided tests), and otherwise `undecided`.
-        """
-        if abs(self.mean) > self.half_width():
-            return "shown"
-        return "equal" if abs(self.mean) + self.half_width(0.9) <= tie else "undecided"
 
     @property
     def detectable_effect(self) -> float:

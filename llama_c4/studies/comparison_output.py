@@ -1,18 +1,21 @@
 """Format the results of `llama-c4 compare` for a terminal, or as a table for a paper.
 
-In names and output, `recipe` means a configuration apart from its seeds. `comparison.finite` holds the losses of the
-runs that did not diverge, `comparison.noise` is the seed variance, and `comparison.tie` is the equivalence margin.
+In names and output, `recipe` means a configuration apart from its seeds. `study.samples` holds the losses of the runs
+that did not diverge, `comparison.noise` is the seed variance, and `comparison.tie` is the equivalence margin.
 """
 
 from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from statistics import fmean
+from typing import Any
 
+from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import format_count
 from llama_c4.metrics.formatting import align_columns, escape_control_characters
+from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.evaluation_variance import add_evaluation_noise
 from llama_c4.stats.t_tests import Difference, pairing_gain
 from llama_c4.studies.comparison import Comparison
@@ -40,19 +43,19 @@ _NO_VARIANCE = (
 
 def build_table(comparison: Comparison) -> Table:
     """Build one row per configuration, with the methods and warnings as notes."""
-    finite_losses, reference = comparison.finite, comparison.reference
+    finite_losses, reference = comparison.study.samples, comparison.reference
     reference_mean = comparison.summarize(reference)[0]
-    worse = {entry.recipe for entry in comparison.ranking.entries if entry.may_be_best is False}
+    worse = {entry.recipe for entry in comparison.study.ranking if entry.may_be_best is False}
     rows: list[list[Cell]] = []
-    for name in comparison.names:
+    for name in comparison.recipes:
         mean, sd, _ = comparison.summarize(name)
         contrast, count = comparison.contrasts.get(name), len(finite_losses.get(name, ()))
         diff = None if name == reference or mean is None or reference_mean is None else mean - reference_mean
         result = "reference" if name == reference else "worse (one run, no CI)" if name in worse else "not tested"
         if contrast is not None:
             diff = contrast.difference.mean
-            result = _VERDICT_LABELS[comparison.verdict(name)] + _format_caveats(comparison, name)
-        counts = [Number(count, "d"), Number(len(comparison.study.losses[name]) - count, "d")]
+            result = _VERDICT_LABELS[contrast.verdict(comparison.tie)] + _format_caveats(comparison, name)
+        counts = [Number(count, "d"), Number(comparison.count_failed(name), "d")]
         numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
         rows.append([name, *counts, *numbers, *build_contrast_cells(contrast), result])
     caption = (
@@ -60,12 +63,12 @@ def build_table(comparison: Comparison) -> Table:
         f"equivalence margin {comparison.tie:g}. {describe_methods(comparison.contrasts.values())}"
     )
     header = ["recipe", "n", "failed", "mean", "sd", "difference", *TEST_COLUMNS, "result"]
-    return Table(header, rows, [caption, *(f"Warning: {warning}" for warning in comparison.warnings)])
+    return Table(header, rows, [caption, *(f"Warning: {warning}" for warning in comparison.study.warnings)])
 
 
 def format_text(comparison: Comparison) -> str:
     """Format the human-readable report."""
-    names, loss_source = comparison.names, comparison.study.source
+    names, loss_source = list(comparison.recipes), comparison.study.source
     if len(names) == 1:
         lines = [f"{names[0]}, {loss_source}: only one recipe; pass a second recipe to compare"]
         facts = [("loss", _format_summary(comparison, names[0]))]
@@ -81,7 +84,7 @@ def format_text(comparison: Comparison) -> str:
     if comparison.contrasts:
         methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
         facts += [("" if index else "methods", line) for index, line in enumerate(methods)]
-    facts += [("warning", warning) for warning in comparison.warnings]
+    facts += [("warning", warning) for warning in comparison.study.warnings]
     lines += align_columns([(f"  {label}", escape_control_characters(text)) for label, text in facts]).splitlines()
     return "\n".join(map(escape_control_characters, lines))
 
@@ -92,8 +95,8 @@ def _format_table_lines(comparison: Comparison) -> list[str]:
 
 
 def _describe_two_recipes(comparison: Comparison) -> Facts:
-    study, losses = comparison.study, comparison.finite
-    a, b = comparison.names
+    study, losses = comparison.study, comparison.study.samples
+    a, b = comparison.recipes
     for name in (a, b):
         yield "loss", f"{name}: {_format_summary(comparison, name)}"
     if len(losses) < 2:
@@ -106,7 +109,7 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
         )
         yield "result", _NO_VARIANCE
         return
-    diff, verdict = contrast.difference, comparison.verdict(b)
+    diff, verdict = contrast.difference, contrast.verdict(comparison.tie)
     yield from _describe_seed_variance(comparison)
     yield "pairs", _describe_pairing(comparison, diff)
     yield "difference", f"{diff.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
@@ -114,7 +117,7 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
     if study.evaluation_noise is not None:
         interval = format_interval(add_evaluation_noise(diff, study.evaluation_noise))
         yield "with eval noise", f"95% CI {interval}, including the sampling error of the validation text"
-    elif study.pairing and comparison.is_complete(b):
+    elif _describe_shared_state(study.runs) and comparison.is_complete(b):
         yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
     if math.isfinite(correlation := pairing_gain(losses[a], losses[b])[0]):
         yield (
@@ -134,43 +137,41 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
 
 
 def _describe_many_recipes(comparison: Comparison) -> Facts:
-    study, ranking = comparison.study, comparison.ranking
-    if len(ranking.entries) < 2:
+    study = comparison.study
+    if len(study.ranking) < 2:
         yield "result", "no ranking: fewer than two recipes finished all their runs"
         return
-    if ranking.runner_up_difference is None:
+    if study.runner_up_difference is None:
         yield "result", _NO_VARIANCE
         return
     yield from _describe_seed_variance(comparison)
-    if (
-        pairing_note := f"some runs with the same seed are not paired: {study.unpaired_reason}"
-        if study.unpaired_reason
-        else study.pairing
-    ):
-        yield "pairs", pairing_note
+    if shared_state := _describe_shared_state(study.runs):
+        yield "pairs", shared_state
     yield (
         "detectable effect",
-        f"{ranking.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
+        f"{study.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
     )
     yield (
         "selection bias",
-        f"{ranking.selection_bias:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
+        f"{study.selection_bias:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
     )
     result = "all others are significantly worse"
-    if contenders := ranking.contenders:
+    if contenders := study.contenders:
         result = f"not significantly worse: {format_count(len(contenders), 'other recipe')}"
-    scope = "" if len(ranking.entries) == len(study.losses) else " of the recipes without failed runs"
+    scope = "" if len(study.ranking) == len(study.losses) else " of the recipes without failed runs"
     yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
-    yield from _advise(comparison, ranking.entries[1].recipe)
+    yield from _advise(comparison, study.ranking[1].recipe)
 
 
 def _advise(comparison: Comparison, name: str) -> Facts:
     """Yield the number of seeds that would settle an inconclusive test, unless an outlier needs inspection first."""
     pair = (comparison.reference, name)
-    if name not in comparison.contrasts or comparison.verdict(name) != "undecided":
+    if name not in comparison.contrasts or comparison.contrasts[name].verdict(comparison.tie) != "undecided":
         return
-    if comparison.study.is_mean or find_outliers(comparison.finite, comparison.ranking.noise).keys().isdisjoint(pair):
-        num_seeds = min(len(comparison.finite[recipe]) for recipe in pair)
+    if comparison.study.is_mean or find_outliers(comparison.study.samples, comparison.study.noise).keys().isdisjoint(
+        pair
+    ):
+        num_seeds = min(len(comparison.study.samples[recipe]) for recipe in pair)
         scope = "for the best two, " if len(comparison.study.losses) > 2 else ""
         yield "next", scope + advise_seeds(comparison.contrasts[name].difference, num_seeds, comparison.tie)
 
@@ -182,31 +183,60 @@ def _describe_seed_variance(comparison: Comparison) -> Facts:
 
 def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
     study = comparison.study
-    a, b = comparison.finite.values()
-    seeds = [format_seed(pairing_key) for pairing_key in a if pairing_key in b]
+    a, b = comparison.study.samples.values()
+    seeds = [format_seed(seed) for seed in a if seed in b]
     if not seeds:
-        return f"none: {study.unpaired_reason or ('only means are known' if study.is_mean else 'no seed in common')}"
+        return f"none: {'only means are known' if study.is_mean else 'no seed in common'}"
     if not diff.pairs:
         return (
             f"not used ({format_count(len(seeds), 'shared seed')}): all {len(a) + len(b):,} runs are compared unpaired"
         )
     seed_list = " ".join(seeds[:10]) + (" …" if len(seeds) > 10 else "")
-    text = f"{diff.pairs} (seeds {seed_list}): {study.pairing or 'matched by seed label'}"
+    text = f"{diff.pairs} (seeds {seed_list}): {_describe_shared_state(study.runs) or 'matched by seed label'}"
     unmatched = len(a) + len(b) - 2 * diff.pairs
     return f"{text}; --unpaired also uses the {format_count(unmatched, 'unmatched run')}" if unmatched else text
+
+
+def _describe_shared_state(runs: Sequence[RunSummary]) -> str:
+    """Describe what runs with the same seed have in common; empty for a table or the runs of another program."""
+    if not runs or not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
+        return ""
+    if any(run.is_branch for run in runs):
+        return "same seed of the trunk"
+    states = [{key: value for line in run.lineage for key, value in line.items()} for run in runs]
+    if not (has_digests := all({"initial_weights", "blocks"} <= state.keys() for state in states)):
+        states = [_select_state_settings(run) for run in runs]
+
+    def describe(key: str) -> str:
+        variants = {(run.draw, repr(state[key])) for run, state in zip(runs, states, strict=True)}
+        return "same" if len(variants) == len({run.draw for run in runs}) else "different"
+
+    data = "data order" if has_digests else "data settings"
+    return f"{describe('initial_weights')} initial weights, {describe('blocks')} {data}"
+
+
+def _select_state_settings(run: RunSummary) -> dict[str, Any]:
+    """Select the settings that, with the seed, determine the initial weights and the training sequences (`blocks`)."""
+    settings = {**get_legacy_defaults(), **run.settings}
+    order = [settings.get(key) for key, (leaf, *_) in leaves().items() if leaf.selects == "order"]
+    cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
+    return {
+        "initial_weights": sorted(item for item in settings.items() if item[0].startswith("model.")),
+        "blocks": [*order, settings.get("model.context_length"), cache, run.total_targets],
+    }
 
 
 def _format_caveats(comparison: Comparison, name: str) -> str:
     """Format the caveats of a result that does not use all runs; empty if it uses them all."""
     caveats = [] if comparison.is_complete(name) else ["finished runs only"]
     if (contrast := comparison.contrasts.get(name)) and (pairs := contrast.difference.pairs):
-        has_unmatched = pairs < max(len(comparison.finite[recipe]) for recipe in (name, comparison.reference))
+        has_unmatched = pairs < max(len(comparison.study.samples[recipe]) for recipe in (name, comparison.reference))
         caveats += [f"{pairs} shared seeds only"] if has_unmatched else []
     return f" ({', '.join(caveats)})" if caveats else ""
 
 
 def _format_summary(comparison: Comparison, name: str) -> str:
-    count, total = len(comparison.finite.get(name, ())), len(comparison.study.losses[name])
+    count, total = len(comparison.study.samples.get(name, ())), len(comparison.study.losses[name])
     mean, sd, median = comparison.summarize(name)
     values = {"mean": mean, "sd": sd, "median": median if count > 2 else None}
     parts = [f"{label} {value:.4f}" for label, value in values.items() if value is not None]

@@ -34,8 +34,8 @@ def drop_failed_runs(losses: Losses) -> dict[str, dict[Any, float]]:
 
 
 def format_seed(seed: Any) -> str:
-    """Format a seed or the seed of a `study.PairingKey`."""
-    return str(getattr(seed, "seed", seed))
+    """Format a seed: `42`, or `42/7` if initialization and data order have separate seeds."""
+    return "/".join(map(format_seed, seed)) if isinstance(seed, tuple) else str(seed)
 
 
 def find_outliers(losses: Losses, seed_variance: SeedVariance | None) -> dict[str, Any]:

@@ -80,12 +80,12 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
 def describe_noise(seed_variance: SeedVariance, source: str = "") -> str:
     """Format the standard deviation across seeds and how it was estimated.
 
-    `source` names the runs that it comes from, such as `of stage 20m`.
+    `source` names the runs that it comes from, such as `stage 20m`.
     """
     if math.isinf(seed_variance.spread_freedom):
         return f"{seed_variance.spread:.4f} (as given)"
     estimator = "median-based" if seed_variance.is_moderated and seed_variance.recipes > 2 else "pooled"
-    origin = f"{format_count(seed_variance.recipes, 'recipe')} {source}".rstrip()
+    origin = format_count(seed_variance.recipes, "recipe") + (source and f" of {source}")
     text = f"{seed_variance.spread:.4f} ({estimator}, from {origin}, df = {seed_variance.spread_freedom:g})"
     return (
         f"{text}; the seed explains {seed_variance.share:.0%} of the variance"

@@ -6,36 +6,30 @@ seeds, and `noise` means seed variance.
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import re
 import shlex
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import fmean
-from typing import Any, TypeGuard
 
 from llama_c4.config.compose import load_config
-from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
-from llama_c4.results.final_losses import RecipeRuns, format_evaluate_command, group_by_recipe, list_pooling_warnings
-from llama_c4.results.labels import build_run_labels, find_differing_keys, spell_key
+from llama_c4.results.final_losses import Recipe, format_evaluate_command
+from llama_c4.results.labels import Settings, build_run_labels, find_differing_keys, join_label, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
+from llama_c4.stats.multiple_comparisons import Contrast
 from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
 from llama_c4.stats.optimum_transfer import Transfer, fit_transfer
-from llama_c4.stats.seed_variance import (
-    SeedVariance,
-    estimate_moderated_variance,
-    pool_reported_sds,
-    select_non_diverged_recipes,
-)
-from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
+from llama_c4.stats.seed_variance import SeedVariance, select_non_diverged_recipes
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.diagnostics import check_losses
-from llama_c4.studies.study import LossTable
+from llama_c4.studies.study import Study
 
 _DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
 _LOGARITHM_KEY = re.compile(r"log_?(2|10)")
@@ -70,7 +64,7 @@ class Optimum:
     scale: Scale
     noise: SeedVariance | None
     fit: OptimumFit | None
-    off_axis: Mapping[float, Difference | None]
+    off_axis: Mapping[float, Contrast | None]
     runs: Sequence[RunSummary]
 
     @property
@@ -125,60 +119,66 @@ class Optima:
     warnings: Sequence[str] = ()
 
 
-@dataclass
-class _Series:
-    """Configurations that differ only in the hyperparameter, keyed by its value.
-
-    Series with the same model `size` share an estimate of the seed variance.
-    """
-
-    name: str
-    size: Hashable
-    losses: dict[float, dict[Any, float]]
-    recipes: Mapping[float, RecipeRuns] = dataclasses.field(default_factory=dict)
-    summaries: list[tuple[float, float, int]] = dataclasses.field(default_factory=list)  # (mean, sd, seeds)
-
-
-def estimate_optima(
-    runs: Sequence[RunSummary], key: str, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None
-) -> Optima:
-    """Estimate the optima of a hyperparameter from the runs that have a final loss.
+def estimate_optima(study: Study, key: str, *, tie: float = DEFAULT_TIE_MARGIN) -> Optima:
+    """Estimate the optima of a hyperparameter. Each model size has its own estimate of the seed variance.
 
     Args:
-        runs: The runs of the sweep.
+        study: The runs of a sweep, or a table whose labels contain their settings, such as `lr=0.004 beta2=0.99`.
         key: The hyperparameter's dotted key, as it is typed or stored.
         tie: Equivalence margin, in nats per token.
-        noise: Standard deviation across seeds, known from other runs; it replaces the estimates.
 
     Raises:
-        CheckpointError: No two runs differ only in the hyperparameter, or it is not a number.
+        DataError: No two recipes differ only in the hyperparameter, or a table spells one recipe in two ways.
     """
-    recipes = [recipe for recipe in group_by_recipe(runs) if recipe.losses]
-    groups: dict[str, dict[float, RecipeRuns]] = {}
+    recipes = [recipe for recipe in study.recipes if recipe.losses]
+    series: dict[Hashable, dict[float, Recipe]] = {}
     for recipe in recipes:
-        run = recipe.runs[0]
-        if _is_number(value := run.settings.get(to_stored_key(key, run.settings))):
-            groups.setdefault(_drop_setting(run, key).recipe, {})[value] = recipe
-    swept = {identity: list(group.values()) for identity, group in groups.items() if len(group) > 1}
+        if (value := _get_value(recipe, key)) is not None:
+            others = _drop_setting(recipe.settings, key)
+            identity = replace(recipe.runs[0], settings=others).recipe if recipe.runs else frozenset(others.items())
+            if (first := series.setdefault(identity, {}).setdefault(value, recipe)) is not recipe:
+                raise DataError(
+                    f"{study.source}: {first.label!r} and {recipe.label!r} are duplicates. Use one spelling."
+                )
+    swept = [group for group in series.values() if len(group) > 1]
     if not swept:
-        raise CheckpointError(_format_no_sweep_error(runs, recipes, key))
-    settings = [_drop_setting(group[0].runs[0], key).settings for group in swept.values()]
-    names, series = dict(zip(swept, build_run_labels(settings), strict=True)), []
-    for identity, group in groups.items():
-        # A set, because the hyperparameter itself may change the model size.
-        size = frozenset(run.num_parameters for recipe in group.values() for run in recipe.runs) - {None}
-        losses = {value: recipe.losses for value, recipe in group.items()}
-        series.append(_Series(names.get(identity, ""), size, losses, group))
-    responses = _estimate_all(key, series, noise, tie)
-    used = {recipe.label for group in swept.values() for recipe in group}
-    unused = [recipe.label for recipe in recipes if recipe.label not in used]
-    return Optima(
-        key,
-        tie,
-        responses,
-        _fit_size_scaling(key, responses),
-        list_pooling_warnings(runs) + _describe_unused_recipes(key, unused) + _check_runs(responses),
-    )
+        raise DataError(f"--over {key}: {_explain_no_sweep(study)}.")
+    by_size: dict[Hashable, list[Recipe]] = {}
+    for group in series.values():
+        by_size.setdefault(_identify_size(group, key), []).extend(group.values())
+    studies = {size: replace(study, recipes=members) for size, members in by_size.items()}
+    settings = [_drop_setting(next(iter(group.values())).settings, key) for group in swept]
+    labels = build_run_labels(settings) if study.runs else map(join_label, settings)
+    responses = [
+        _estimate(key, label, group, studies[_identify_size(group, key)], tie)
+        for label, group in zip(labels, swept, strict=True)
+    ]
+    used = {recipe.label for group in swept for recipe in group.values()}
+    unused = _describe_unused_recipes(key, [recipe.label for recipe in recipes if recipe.label not in used])
+    warnings = [*study.notes, *unused, *_check_runs(responses, is_mean=study.is_mean)]
+    return Optima(key, tie, responses, _fit_size_scaling(key, responses), warnings)
+
+
+def _get_value(recipe: Recipe, key: str) -> float | None:
+    """Return a recipe's value of a setting, or None if it is not a number."""
+    value = recipe.settings.get(to_stored_key(key, recipe.settings))
+    if isinstance(value, str) and not recipe.runs:
+        with suppress(ValueError):
+            value = float(value)
+    return value if isinstance(value, (int, float)) and not isinstance(value, bool) and not math.isnan(value) else None
+
+
+def _drop_setting(settings: Settings, key: str) -> Settings:
+    key = to_stored_key(key, settings)
+    return {name: value for name, value in settings.items() if name != key}
+
+
+def _identify_size(series: Mapping[float, Recipe], key: str) -> Hashable:
+    """Identify the model size of a series: a set, because the hyperparameter itself may change the size."""
+    first = next(iter(series.values()))
+    if first.runs:
+        return frozenset(run.num_parameters for recipe in series.values() for run in recipe.runs) - {None}
+    return frozenset(filter(_MODEL_SIZE_PATTERN.fullmatch, join_label(_drop_setting(first.settings, key)).split()))
 
 
 def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None:
@@ -186,7 +186,7 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
     runs = [optimum.runs[0] for optimum in responses if optimum.runs]
     varying_keys = [
         name
-        for name in find_differing_keys([_drop_setting(run, key).settings for run in runs])
+        for name in find_differing_keys([_drop_setting(run.settings, key) for run in runs])
         if name not in (SEED_KEY, DATA_SEED)
     ]
     if any(optimum.scale is not LOG_SCALE for optimum in responses) or not all(
@@ -204,56 +204,6 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
     return fit_transfer(minima) if len(minima) == len(responses) else None
 
 
-def estimate_optima_from_table(
-    study: LossTable, key: str, *, tie: float = DEFAULT_TIE_MARGIN, noise: float | None = None
-) -> Optima:
-    """Estimate the optima from a table whose configuration names contain their settings, such as `lr=0.004 beta2=0.99`.
-
-    Raises:
-        DataError: No two configurations differ only in the hyperparameter, or a run is listed twice.
-    """
-    groups: dict[tuple[str, ...], _Series] = {}
-    series_by_recipe: dict[str, _Series] = {}
-    for recipe, losses in study.losses.items():
-        parts = [part for part in re.split(r"\s|,(?!\d)", recipe) if part]
-        setting = next((part for part in parts if part.startswith(f"{key}=")), "")
-        if (value := _parse_number(setting.partition("=")[2])) is None:
-            continue
-        other_parts = [part for part in parts if part != setting]
-        size = frozenset(filter(_MODEL_SIZE_PATTERN.fullmatch, other_parts))
-        series_by_recipe[recipe] = groups.setdefault(
-            tuple(sorted(other_parts)), _Series(" ".join(other_parts), size, {})
-        )
-        losses_by_seed = series_by_recipe[recipe].losses.setdefault(value, {})
-        if repeated := losses_by_seed.keys() & losses.keys():
-            raise DataError(
-                f"{study.source}: duplicate rows for seed {min(repeated).seed} of "
-                f"{formatting.escape_control_characters(recipe)}: another row has the same seed and settings, written "
-                "differently. Remove one of the rows."
-            )
-        losses_by_seed |= losses
-        if recipe in study.reported_sds:
-            series_by_recipe[recipe].summaries.append((fmean(losses.values()), study.reported_sds[recipe], len(losses)))
-    responses = _estimate_all(key, list(groups.values()), noise, tie)
-    if not responses:
-        keys = dict.fromkeys(re.findall(r"([^\s,=]+)=", " ".join(study.losses)))
-        hint = f"Available settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
-        raise DataError(f"--over {key}: {study.source} has no two recipes that differ only in this setting. {hint}")
-    unused = [
-        recipe for recipe in study.losses if recipe not in series_by_recipe or len(series_by_recipe[recipe].losses) < 2
-    ]
-    warnings = [*study.warnings, *_describe_unused_recipes(key, unused), *_check_runs(responses, is_mean=study.is_mean)]
-    return Optima(key, tie, responses, warnings=warnings)
-
-
-def _parse_number(text: str) -> float | None:
-    try:
-        value = float(text)
-    except ValueError:
-        return None
-    return None if math.isnan(value) else value
-
-
 def _describe_unused_recipes(key: str, recipes: Sequence[str]) -> list[str]:
     if not recipes:
         return []
@@ -261,30 +211,19 @@ def _describe_unused_recipes(key: str, recipes: Sequence[str]) -> list[str]:
     return [f"skipped {format_count(len(recipes), 'recipe')} outside any sweep over numeric values of {key}: {names}"]
 
 
-def _is_number(value: object) -> TypeGuard[float]:
-    return isinstance(value, (int, float)) and not isinstance(value, bool)
-
-
-def _drop_setting(run: RunSummary, key: str) -> RunSummary:
-    key = to_stored_key(key, run.settings)
-    return dataclasses.replace(run, settings={name: value for name, value in run.settings.items() if name != key})
-
-
-def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeRuns], key: str) -> str:
-    if not recipes:
-        command = format_evaluate_command(runs)
+def _explain_no_sweep(study: Study) -> str:
+    if not any(study.losses.values()):
+        command = format_evaluate_command(study.runs)
         hint = (
             f"Evaluate the finished runs with `{command}`" if command else "Check their progress with `llama-c4 runs`"
         )
-        return f"--over {key}: no run has a final loss yet. {hint}."
-    settings = [run.settings for run in runs]
-    varying = [
-        spell_key(name)
-        for name in find_differing_keys(settings)
-        if name != SEED_KEY and all(_is_number(s.get(name)) for s in settings)
-    ]
-    hint = f"Choose a numeric setting that varies: {', '.join(varying[:5])}" if varying else "Run more values first"
-    return f"--over {key}: no two finished runs differ only in this numeric setting. {hint}."
+        return f"no run has a final loss yet. {hint}"
+    settings = [recipe.settings for recipe in study.recipes]
+    keys = find_differing_keys(settings) if study.runs else dict.fromkeys(key for recipe in settings for key in recipe)
+    numeric = [spell_key(k) for k in keys if k != SEED_KEY and any(_get_value(r, k) is not None for r in study.recipes)]
+    hint = "Run more values first" if study.runs else "Name recipes like lr=0.004"
+    hint = f"Numeric settings: {', '.join(numeric[:5])}" if numeric else hint
+    return f"no two finished recipes differ only in this numeric setting. {hint}"
 
 
 def _choose_scale(key: str, values: Iterable[float]) -> Scale:
@@ -300,29 +239,6 @@ def _choose_scale(key: str, values: Iterable[float]) -> Scale:
     return scale
 
 
-def _estimate_all(
-    key: str, all_series: Sequence[_Series], known_sd: float | None, equivalence_margin: float
-) -> list[Optimum]:
-    by_size: dict[Hashable, list[_Series]] = {}
-    for series in all_series:
-        by_size.setdefault(series.size, []).append(series)
-    seed_variances = {
-        size: SeedVariance.from_sd(known_sd) if known_sd else _estimate_noise(group) for size, group in by_size.items()
-    }
-    return [
-        _estimate(key, series, seed_variances[series.size], equivalence_margin)
-        for series in all_series
-        if len(series.losses) > 1
-    ]
-
-
-def _estimate_noise(group: Sequence[_Series]) -> SeedVariance | None:
-    """Estimate the variance from the runs or, for a table of means, from its reported standard deviations."""
-    recipe_losses = [runs for series in group for runs in series.losses.values()]
-    reported = pool_reported_sds(summary for series in group for summary in series.summaries if summary[1] > 0)
-    return reported or estimate_moderated_variance({str(index): runs for index, runs in enumerate(recipe_losses)})
-
-
 def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
     warnings = []
     for optimum in responses:
@@ -331,21 +247,21 @@ def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[
     return list(dict.fromkeys(warnings))
 
 
-def _estimate(key: str, series: _Series, seed_variance: SeedVariance | None, equivalence_margin: float) -> Optimum:
-    losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
-    fit = fit_optimum(
-        {value: runs for value, runs in losses.items() if value in scale},
-        seed_variance,
-        tie=equivalence_margin,
-        scale=scale,
-    )
+def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study, tie: float) -> Optimum:
+    losses, scale = {value: series[value].losses for value in sorted(series)}, _choose_scale(key, series)
+    noise = study.stated_noise if study.is_mean else study.noise
+    fit = fit_optimum({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    if fit is None:
+        return Optimum(key, label, losses, scale, noise, None, {}, ())
+    best = series[fit.best]
     off_axis = {
-        value: compare_means(losses[fit.best], runs, seed_variance) if all(map(math.isfinite, runs.values())) else None
+        value: study.contrast(best.label, series[value].label)
+        if noise and all(map(math.isfinite, runs.values()))
+        else None
         for value, runs in losses.items()
-        if fit and value not in scale
+        if value not in scale
     }
-    best_runs = series.recipes[fit.best].runs if fit and series.recipes else ()
-    return Optimum(key, series.name, losses, scale, seed_variance, fit, off_axis, best_runs)
+    return Optimum(key, label, losses, scale, noise, fit, off_axis, best.runs)
 
 
 def suggest_next_sweep(optimum: Optimum) -> str:

@@ -14,12 +14,13 @@ from typing import Any
 from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
+from llama_c4.stats.multiple_comparisons import Contrast
 from llama_c4.stats.optimum_fit import LACK_OF_FIT, Bounds
 from llama_c4.stats.optimum_transfer import POWER_LAW_SD, Transfer
 from llama_c4.stats.seed_variance import SeedVariance
-from llama_c4.stats.t_tests import Difference
+from llama_c4.studies.method_descriptions import format_interval, format_test
 from llama_c4.studies.optima import Optima, Optimum, suggest_next_sweep
-from llama_c4.studies.table_formats import Cell, Number, Table, format_p
+from llama_c4.studies.table_formats import Cell, Number, Table
 
 
 def format_optima(optima: Optima) -> str:
@@ -122,13 +123,10 @@ def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
         if diverged := sum(not math.isfinite(loss) for loss in losses.values()):
             rows.append(("diverged", f"{diverged} of {format_count(len(losses), 'run')} at {value:g}"))
         elif optimum.fit and value in optimum.off_axis:
-            best, difference = optimum.fit.best, optimum.off_axis[value]
+            best, contrast = optimum.fit.best, optimum.off_axis[value]
             delta = fmean(losses.values()) - fmean(optimum.losses[best].values())
-            text = f"Δ loss {difference.mean if difference else delta:+.4f} vs. {best:g}"
-            if difference:
-                low, high = difference.interval()
-                statistic = f"t({difference.freedom:.3g}) = {difference.t:.2f}, {format_p(difference.p)}"
-                text += f", 95% CI [{low:+.4f}, {high:+.4f}] ({difference.test}, {statistic}, unadjusted)"
+            text = f"Δ loss {contrast.difference.mean if contrast else delta:+.4f} vs. {best:g}"
+            text += f", 95% CI {format_interval(contrast.interval)} ({format_test(contrast)})" if contrast else ""
             rows.append((f"at {value:g}", text))
     return rows
 
@@ -214,8 +212,8 @@ def _noise_to_json(seed_variance: SeedVariance | None) -> dict[str, Any] | None:
     )
 
 
-def _difference_to_json(difference: Difference | None) -> dict[str, Any] | None:
-    return None if difference is None else {"difference": difference.mean, "interval": difference.interval()}
+def _difference_to_json(contrast: Contrast | None) -> dict[str, Any] | None:
+    return None if contrast is None else {"difference": contrast.difference.mean, "interval": contrast.interval}
 
 
 def _finite_or_none(value: float) -> float | None:

@@ -11,10 +11,10 @@ from typing import Any
 from llama_c4.log import get_logger
 from llama_c4.metrics.records import Record
 from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import RecipeRuns, group_by_recipe, list_pooling_warnings
+from llama_c4.results.final_losses import list_pooling_warnings
 from llama_c4.results.labels import find_differing_keys, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
-from llama_c4.studies.ranking import RankingEntry, rank_recipes
+from llama_c4.studies.study import RankingEntry, Study
 
 logger = get_logger(__name__)
 
@@ -60,41 +60,22 @@ def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
 
 def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
     """Build the rows that `recipes` returns from run summaries."""
-    corpora = group_by_corpus(runs)
-    differing_keys = [
-        key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED_KEY, DATA_SEED)
-    ]
-    return [
-        row
-        for corpus, corpus_runs in corpora.items()
-        for row in _build_corpus_rows(corpus_runs, corpus, differing_keys)
-    ]
-
-
-def _build_corpus_rows(runs: Sequence[RunSummary], corpus: str, differing_keys: Sequence[str]) -> list[dict[str, Any]]:
-    grouped = group_by_recipe(runs)
-    entries = {
-        entry.recipe: entry for entry in rank_recipes({recipe.label: recipe.losses for recipe in grouped}).entries
-    }
-    rows = [_build_row(recipe, entries.get(recipe.label), corpus, differing_keys) for recipe in grouped]
-    return sorted(rows, key=lambda row: math.inf if row["loss"] is None else row["loss"])
-
-
-def _build_row(
-    recipe: RecipeRuns, entry: RankingEntry | None, corpus: str, differing_keys: Sequence[str]
-) -> dict[str, Any]:
-    losses = recipe.losses
-    ranking_fields = (
-        dict.fromkeys(field.name for field in dataclasses.fields(RankingEntry))
-        if entry is None
-        else dataclasses.asdict(entry)
-    )
-    return {
-        "recipe": recipe.label,
-        "corpus": corpus,
-        **{key: value for key, value in ranking_fields.items() if key not in ("recipe", "seeds")},
-        "seeds": sum(map(math.isfinite, losses.values())),
-        "diverged": sum(run.is_diverged for run in recipe.runs),
-        "runs": [str(run.place) for run in recipe.runs],  # place: the run's folder, as shown to users
-        **{spell_key(key): recipe.runs[0].settings.get(key) for key in differing_keys},
-    }
+    keys = [key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED_KEY, DATA_SEED)]
+    fields = [field.name for field in dataclasses.fields(RankingEntry) if field.name not in ("recipe", "seeds")]
+    rows = []
+    for corpus, corpus_runs in group_by_corpus(runs).items():
+        study = Study.from_runs(corpus_runs)
+        entries = {entry.recipe: entry for entry in study.ranking}
+        rows += [
+            {
+                "recipe": recipe.label,
+                "corpus": corpus,
+                **{field: getattr(entries.get(recipe.label), field, None) for field in fields},
+                "seeds": sum(map(math.isfinite, recipe.losses.values())),
+                "diverged": sum(run.is_diverged for run in recipe.runs),
+                "runs": [str(run.place) for run in recipe.runs],  # place: the run's folder, as shown to users
+                **{spell_key(key): recipe.settings.get(key) for key in keys},
+            }
+            for recipe in sorted(study.recipes, key=lambda r: entries[r.label].loss if r.label in entries else math.inf)
+        ]
+    return rows

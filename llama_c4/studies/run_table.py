@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import sys
 import time
 from collections import Counter
@@ -25,8 +24,9 @@ from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import group_by_recipe, list_pooling_warnings
-from llama_c4.results.labels import build_run_labels, strip_recipe_hash
+from llama_c4.results.labels import GENERATED_SUFFIX, build_run_labels, strip_recipe_hash
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
+from llama_c4.studies.study import Study
 
 COLUMN_GAP = 2
 """Number of spaces between columns."""
@@ -93,10 +93,6 @@ COLUMNS = (
     Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
     Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
 )
-HEADINGS = {*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"}
-"""All possible headings. `loss_table/columns.py` uses them to recognize the output of `llama-c4 runs`."""
-GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
-"""Matches the seeds and the config hash at the end of a generated run name."""
 
 
 def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
@@ -237,7 +233,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
         footnotes.append("?: started on another machine; cannot check whether it is still running")
     if any(run.evaluated for run in runs):
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
-    if num_contenders := _count_contenders(runs):
+    if len(group_by_corpus(runs)) == 1 and (num_contenders := len(Study.from_runs(runs).contenders)):
         others = format_count(num_contenders, "other recipe")
         footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
     footnotes += list_pooling_warnings(runs)
@@ -246,17 +242,6 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
         for run in runs
         for error in run.faults  # errors from reading the run's files
     ]
-
-
-def _count_contenders(runs: Sequence[RunSummary]) -> int:
-    """Count the configurations that are not significantly worse than the best; 0 if the seed variance is unknown."""
-    corpora = list(group_by_corpus(runs).values())
-    recipes = group_by_recipe(corpora[0]) if len(corpora) == 1 else []
-    if len(recipes) < 2 or all(len(recipe.losses) < 2 for recipe in recipes):
-        return 0
-    from llama_c4.studies.ranking import rank_recipes  # imports numpy, which is slow
-
-    return len(rank_recipes({recipe.label: recipe.losses for recipe in recipes}).contenders)
 
 
 def format_tsv(runs: Sequence[RunSummary]) -> str:
@@ -268,6 +253,7 @@ def format_tsv(runs: Sequence[RunSummary]) -> str:
         Column("recipe", None, lambda run: recipes[run.path]),
         Column("data seed", None, lambda run: run.settings.get(DATA_SEED)),
         Column("corpus", None, lambda run: corpora[run.path]),
+        Column("parameters", None, lambda run: run.num_parameters),
     ]
     rows = [
         [column.heading for column in columns],

@@ -1,346 +1,271 @@
-"""Collect the final losses of run folders by configuration and seed, and determine which runs can be paired.
+"""`Study`: final losses by recipe and seed, from runs or a table, with their ranking and significance tests.
 
-In names, `recipe` means a configuration apart from its seeds, and `noise` means seed variance. `run.draw` is a run's
-seed, or (seed, data seed) if the two differ.
+Every command takes its intervals from here. A recipe is a configuration apart from its seeds, and runs of different
+recipes are paired if they have the same seed. In names, `noise` means seed variance.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from statistics import fmean
 
-from llama_c4.checkpoint.paths import is_hydra_output
-from llama_c4.checkpoint.validation_sums import read_validation_sums
-from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.config.formatting import format_value
-from llama_c4.data.cache import TokenCache
-from llama_c4.metrics import formatting
-from llama_c4.metrics.records import Record
-from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import (
-    RecipeRuns,
-    find_recipes_near,
-    get_final_loss,
-    group_by_recipe,
-    list_pooling_warnings,
+from llama_c4.config.errors import DataError
+from llama_c4.config.formatting import format_count
+from llama_c4.results.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe, list_pooling_warnings
+from llama_c4.results.run_summary import RunSummary
+from llama_c4.stats.distributions import t_quantile
+from llama_c4.stats.evaluation_variance import EvaluationNoise
+from llama_c4.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
+from llama_c4.stats.seed_variance import (
+    NEAR_BEST_MARGIN,
+    Losses,
+    SeedVariance,
+    estimate_moderated_variance,
+    pool_reported_sds,
 )
-from llama_c4.results.other_caches import get_results_folder, select_cache_losses
-from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
-from llama_c4.results.sources import get_seeds
-from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
-from llama_c4.stats.seed_variance import Losses, SeedVariance, estimate_moderated_variance
-
-_DATA_ORDER_KEYS = (
-    *("data.loader", "data.shuffle_group_size", "data.buffer_size_mib", "data.passes", "data.fixed_tokens"),
-    "data.shuffle_blocks",
-    "model.context_length",
-)
-"""Settings that determine a run's data order, in addition to its seed, tokenized dataset and token budget."""
-
-
-class PairingKey(NamedTuple):
-    """The random state of a run. Runs of different configurations are paired if their keys are equal.
-
-    Attributes:
-        seed: The formatted seed: `42`, or `42/7` if initialization and data order have separate seeds.
-        data_order: A digest of the training sequences that the run read, or else the settings that determine them.
-    """
-
-    seed: str
-    data_order: str = ""
+from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means, drop_identical_runs
+from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
+from llama_c4.studies.loss_table.options import TableOptions
+from llama_c4.studies.loss_table.reader import read_table
 
 
 @dataclass(frozen=True)
-class LossTable:
-    """Final losses to compare.
+class RankingEntry:
+    """A ranked configuration. The field names are JSON keys; losses are in nats per token, and None means unknown.
 
     Attributes:
-        losses: Configuration → pairing key → loss; NaN if the run diverged.
-        source: Where the losses come from: the validation split or subset, or the table's file name.
-        pairing: Description of what paired runs have in common; empty if unknown.
-        evaluation_noise: Sampling error from the validation text; known only for a comparison of two configurations.
-        unpaired_reason: Why some runs with the same seed cannot be paired; empty if all can.
-        noise: A seed variance estimate that does not come from `losses`.
-        noise_source: Description of the origin of `noise`, if it comes from other runs.
-        is_mean: Whether each loss is a copy of its configuration's mean, so that `losses` gives no variance.
-        warnings: Messages for the user, one sentence each.
-        reported_sds: Configuration → standard deviation (sd) across seeds, if `is_mean`.
+        seeds: Number of runs.
+        loss: Mean loss.
+        reach: Half-width of the mean's 95% confidence interval (CI).
+        behind: Loss difference from the best configuration. If the test is paired, it uses only the shared seeds.
+        behind_low: Lower bound of the simultaneous 95% CI of that difference.
+        behind_high: Upper bound of that CI.
+        may_be_best: Whether the configuration is not significantly worse than the best configuration.
+        test: Name of the test against the best configuration.
+        df: Degrees of freedom of the test; None if infinite.
+        p: Adjusted p-value of the test.
     """
 
-    losses: Mapping[str, Mapping[PairingKey, float]]
-    source: str
-    pairing: str = ""
-    evaluation_noise: EvaluationNoise | None = None
-    unpaired_reason: str = ""
-    noise: SeedVariance | None = None
-    noise_source: str = ""
+    recipe: str
+    seeds: int
+    loss: float
+    reach: float | None = None
+    behind: float = 0.0
+    behind_low: float | None = None
+    behind_high: float | None = None
+    may_be_best: bool | None = None
+    test: str | None = None
+    df: float | None = None
+    p: float | None = None
+
+
+@dataclass(frozen=True)
+class Study:
+    """Recipes whose losses are comparable. Results are computed on first use; change options with `replace`.
+
+    Attributes:
+        name: Label that distinguishes the study from others, such as a campaign's stage; may be empty.
+        source: The validation split or subset, or the table's file name. It is a value in the JSON output.
+        notes: Warnings from reading the runs or the table, one sentence each.
+        is_mean: Whether each loss is a copy of its recipe's mean, so that `losses` gives no variance.
+        sd: Known standard deviation (sd) across seeds, which replaces any estimate.
+        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
+        borrowed_noise: An estimate from other runs, for a study in which no recipe has several seeds.
+        noise_source: Name of the runs that `borrowed_noise` comes from.
+        evaluation_noise: Sampling error from the validation text; known only for a comparison of two recipes.
+    """
+
+    recipes: Sequence[Recipe]
+    name: str = ""
+    source: str = "whole validation split"
+    notes: Sequence[str] = ()
     is_mean: bool = False
-    warnings: list[str] = field(default_factory=list)
-    reported_sds: Mapping[str, float] = field(default_factory=dict)
+    sd: float | None = None
+    paired: bool | None = None
+    borrowed_noise: SeedVariance | None = None
+    noise_source: str = ""
+    evaluation_noise: EvaluationNoise | None = None
 
-    def prepare_samples(self, sd: float | None) -> tuple[Losses, SeedVariance | None]:
-        """Return the losses to test and a variance estimate. The estimate is None if it should come from the losses.
+    @classmethod
+    def from_runs(cls, runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss, *, name: str = "") -> Study:
+        """Group runs by recipe. `get_loss` returns a run's loss, or None if it has none."""
+        return cls(group_by_recipe(runs, get_loss), name, notes=list_pooling_warnings(runs))
 
-        Unpaired t-tests depend only on each configuration's mean, sd and number of runs. If a table of means gives all
-        three, each configuration gets synthetic, evenly spaced losses with those statistics.
+    @classmethod
+    def from_table(cls, path: Path, options: TableOptions | None = None) -> Study:
+        """Read a loss table; see `read_table`."""
+        recipes, is_mean, notes = read_table(path, options or TableOptions())
+        return cls(recipes, source=path.name, notes=notes, is_mean=is_mean)
 
-        Args:
-            sd: Known sd across seeds, which takes precedence over any estimate.
+    @classmethod
+    def from_losses(cls, losses: Losses, *, name: str = "") -> Study:
+        """Wrap label → seed → loss."""
+        return cls([Recipe(label, runs) for label, runs in losses.items()], name)
+
+    @cached_property
+    def runs(self) -> list[RunSummary]:
+        """All runs, including unfinished runs; empty for a table."""
+        return [run for recipe in self.recipes for run in recipe.runs]
+
+    @cached_property
+    def losses(self) -> Losses:
+        """Label → seed → loss; NaN if the run diverged."""
+        return {recipe.label: recipe.losses for recipe in self.recipes}
+
+    @cached_property
+    def samples(self) -> Losses:
+        """The losses to test: those of the runs that did not diverge.
+
+        Unpaired t-tests depend only on each recipe's mean, sd and number of runs. If a table of means gives all three,
+        each recipe gets synthetic, evenly spaced losses with those statistics.
 
         Raises:
             DataError: The table has means and no positive sd.
         """
-        if sd is not None:
-            return self.losses, SeedVariance.from_sd(sd)
-        if not self.is_mean:
-            return self.losses, self.noise
-        replicated = {name: runs for name, runs in self.losses.items() if len(runs) > 1}
-        if replicated and all(self.reported_sds.get(name) for name in replicated):
-            samples = dict(self.losses)
-            for name, runs in replicated.items():
-                n = len(runs)
-                step = self.reported_sds[name] * math.sqrt(12 / (n * (n + 1)))
-                samples[name] = {key: mean + step * (i - (n - 1) / 2) for i, (key, mean) in enumerate(runs.items())}
-            return samples, None
-        if self.noise is None or not self.noise.spread:
+        if self.is_mean and self.stated_noise is None:
             raise DataError(f"{self.source}: a table of means needs a positive sd. Add a column sd, or pass --noise.")
-        return self.losses, self.noise
+        samples = drop_failed_runs(self.losses)
+        for recipe in self.recipes if self._has_all_sds else ():
+            if runs := samples.get(recipe.label):
+                n = len(runs)
+                step = (recipe.sd or 0.0) * math.sqrt(12 / (n * (n + 1)))
+                samples[recipe.label] = {seed: runs[seed] + step * (i - (n - 1) / 2) for i, seed in enumerate(runs)}
+        return samples
+
+    @cached_property
+    def _has_all_sds(self) -> bool:
+        return self.is_mean and self.sd is None and all(r.sd for r in self.recipes if len(r.losses) > 1)
+
+    @cached_property
+    def stated_noise(self) -> SeedVariance | None:
+        """The variance that `sd` gives or, pooled, that a table of means reports."""
+        if self.sd is not None:
+            return SeedVariance.from_sd(self.sd)
+        return pool_reported_sds((fmean(r.losses.values()), r.sd, len(r.losses)) for r in self.recipes if r.sd)
+
+    @cached_property
+    def external_noise(self) -> SeedVariance | None:
+        """The variance that replaces an estimate from `samples`, if any."""
+        return None if self._has_all_sds else self.stated_noise or self.borrowed_noise
+
+    @cached_property
+    def noise(self) -> SeedVariance | None:
+        """The seed variance of the ranked recipes; None if it is unknown."""
+        return self.external_noise or estimate_moderated_variance(self._ranked)
+
+    @cached_property
+    def finished_runs_noise(self) -> SeedVariance | None:
+        """`noise` or, if it is unknown, an estimate that includes the finished runs of recipes that diverged."""
+        return self.noise or estimate_moderated_variance(self.samples)
+
+    @cached_property
+    def _ranked(self) -> Losses:
+        return {label: self.samples[label] for label in order_by_mean(self.losses)}
+
+    def contrast(self, a: str, b: str) -> Contrast | None:
+        """Test the loss of recipe `b` minus that of `a`, adjusted for all pairs; None if no test is possible.
+
+        Two recipes are tested on their own runs; more share `noise`. If `a` or `b` has diverged runs, the test covers
+        only its finished runs.
+
+        Raises:
+            DataError: A paired test was requested without shared seeds.
+        """
+        is_ranked = a in self._ranked and b in self._ranked
+        family = self._ranked if is_ranked else self.samples
+        if a not in family or b not in family:
+            return None
+        if self.paired and (pairs := len(family[a].keys() & family[b].keys())) < 2:
+            raise DataError(
+                f"--paired: {a!r} and {b!r} have {format_count(pairs, 'pair')} of finished runs with the same seed; "
+                "expected at least 2. Run both on the same seeds, or remove --paired."
+            )
+        noise = self.external_noise if len(family) == 2 else self.noise if is_ranked else self.finished_runs_noise
+        difference = compare_means(family[a], family[b], noise, are_pairs=self.paired)
+        return Contrast(difference, len(family)) if difference else None
+
+    @cached_property
+    def _tests(self) -> dict[str, Contrast]:
+        labels = list(self._ranked)
+        return {label: test for label in labels[1:] if (test := self.contrast(labels[0], label))}
+
+    @cached_property
+    def contrasts(self) -> dict[str, Contrast]:
+        """Label → test against the best recipe.
+
+        Among three or more recipes, a single run that is clearly worse and far from the best is omitted, because the
+        shared variance does not apply there.
+        """
+
+        def is_far(label: str, test: Contrast) -> bool:
+            is_single = len(drop_identical_runs(self.samples[label], self.noise)) == 1
+            return is_single and test.recipes > 2 and test.difference.mean > NEAR_BEST_MARGIN and test.interval[0] > 0
+
+        applies_to_all = self.stated_noise and not self._has_all_sds
+        return {label: test for label, test in self._tests.items() if applies_to_all or not is_far(label, test)}
+
+    @cached_property
+    def ranking(self) -> list[RankingEntry]:
+        """The recipes that have only finite losses, lowest mean first."""
+        entries: list[RankingEntry] = []
+        for label, runs in self._ranked.items():
+            loss = fmean(runs.values())
+            entry = RankingEntry(label, len(runs), loss, behind=loss - entries[0].loss if entries else 0.0)
+            if label in self._tests and label not in self.contrasts:
+                entry = replace(entry, may_be_best=False)
+            elif self.noise is not None:
+                distinct = drop_identical_runs(runs, self.noise)
+                variance, df = self.noise.variance(distinct.values())
+                reach, gap = t_quantile(0.975, df) * math.sqrt(variance / len(distinct)), None if entries else 0.0
+                entry = replace(entry, reach=reach, may_be_best=True, behind_low=gap, behind_high=gap)
+            if test := self.contrasts.get(label):
+                diff, (low, high) = test.difference, test.interval
+                entry = replace(entry, behind=diff.mean, behind_low=low, behind_high=high, may_be_best=low <= 0)
+                entry = replace(entry, test=diff.test, df=None if math.isinf(diff.freedom) else diff.freedom, p=test.p)
+            entries.append(entry)
+        return entries
+
+    def verdict(self, label: str, rule: Rule = "significance", tie: float = DEFAULT_TIE_MARGIN) -> Verdict | None:
+        """Classify a recipe's gap to the best with `Contrast.verdict`; None if there is no test.
+
+        `shown` means significantly worse. A recipe that is better on the seeds that both have is inconclusive.
+        """
+        if (test := self.contrasts.get(label)) is None:
+            return "shown" if label in self._tests else None
+        verdict = test.verdict(tie, rule)
+        return "undecided" if verdict == "shown" and test.difference.mean < 0 else verdict
+
+    @property
+    def contenders(self) -> list[str]:
+        """Recipes that are not significantly worse than the best recipe."""
+        return [entry.recipe for entry in self.ranking[1:] if entry.may_be_best]
+
+    @property
+    def selection_bias(self) -> float:
+        """The expected amount by which the lowest mean is too low, if all recipes are equally good."""
+        sd = self.noise.independent_sd if self.noise else 0.0
+        return compute_selection_bias(len(self.ranking), self.ranking[0].seeds, sd)
+
+    @property
+    def runner_up_difference(self) -> Difference | None:
+        """The second-best recipe's loss minus the best recipe's loss; None if there is no test."""
+        test = self._tests.get(self.ranking[1].recipe) if len(self.ranking) > 1 else None
+        return test.difference if test else None
+
+    @cached_property
+    def warnings(self) -> list[str]:
+        """`notes`, and warnings about losses that undermine the tests."""
+        return [*self.notes, *check_losses(self.losses, self.finished_runs_noise, is_mean=self.is_mean)]
 
 
-def read_final_losses(paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None) -> LossTable:
-    """Read the final losses of the finished runs in the given folders.
-
-    Runs that differ only in their seeds (and with `pool_code`, in their user code) form a configuration. If there is
-    only one configuration and a seed occurs in several folders, the folders are compared with each other. If no
-    configuration has two seeds, the variance is estimated from the other runs in the same parent folders. With
-    `cache_dir`, the losses are those that `llama-c4 evaluate` has measured on that token cache.
-
-    Raises:
-        CheckpointError: There is nothing to compare, or the losses are not comparable.
-    """
-    if models := [path for path in paths if (path / "config.json").is_file() and any(path.glob("*.safetensors"))]:
-        raise CheckpointError(
-            f"{models[0]} is a model, not a run, so it has no stored losses. To print its loss next to a run's, use "
-            "`llama-c4 evaluate MODEL RUN data.cache_dir=CACHE`."
-        )
-    runs_by_path = [[read_run(path)] if (path / "config.yaml").is_file() else scan(path) for path in paths]
-    if empty := [path for path, runs in zip(paths, runs_by_path, strict=True) if not runs]:
-        raise CheckpointError(f"{empty[0]} contains no run folder. Pass a folder with a config.yaml, or its parent.")
-    runs = merge_runs((run for group in runs_by_path for run in group), pool_code=pool_code)
-    if (cache := None if cache_dir is None else TokenCache.open(cache_dir)) is None:
-        _check_same_validation_split(runs)
-    else:
-        runs = select_cache_losses(runs, cache)
-        runs_by_path = [select_cache_losses(group, cache) for group in runs_by_path]
-    scope = _choose_scope(runs)
-    warnings = _describe_unfinished_runs(runs, scope)
-    runs = [run for run in runs if _get_final_loss(run, scope) is not None]
-    if not runs:
-        raise CheckpointError(f"no run has finished: {'; '.join(warnings)}")
-    auto_precision_runs = (run for run in runs if run.settings.get("runtime.precision") == "auto")
-    precisions = {
-        run.environment["precision"]: run.name for run in auto_precision_runs if run.environment.get("precision")
-    }
-    if len(precisions) > 1:
-        examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
-        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
-    warnings += list_pooling_warnings(runs)
-    recipes = group_by_recipe(runs)
-    finished_by_path = [[run for run in group if _get_final_loss(run, scope) is not None] for group in runs_by_path]
-    if len(recipes) == 1 and len(paths) > 1 and _have_common_seed(finished_by_path):
-        names = [str(path) for path in paths]
-        names = [f"{name} again" if name in names[:index] else name for index, name in enumerate(names)]
-        recipes = [RecipeRuns(name, tuple(group)) for name, group in zip(names, finished_by_path, strict=True) if group]
-    for recipe in recipes:
-        losses_by_seed: dict[tuple[Hashable, Hashable], set[float | None]] = {}
-        for run in recipe.runs:
-            losses_by_seed.setdefault((run.draw, get_seeds(run.settings)), set()).add(_get_final_loss(run, scope))
-        if repeated := [_format_seeds(seed) for (seed, _), losses in losses_by_seed.items() if len(losses) > 1]:
-            name = recipe.label or "the recipe"
-            warnings.append(f"{name} has runs with different losses for seed {', '.join(repeated)}; using the first")
-    table = _build_loss_table(recipes, scope, warnings)
-    if cache is not None:
-        noise = _read_evaluation_noise(recipes[0], recipes[1], cache=cache) if len(recipes) == 2 else None
-        return replace(table, source=f"whole validation split of {cache.path}", evaluation_noise=noise)
-    if scope == "subset" or any(len(group) > 1 for group in table.losses.values()):
-        return table
-    return replace(table, noise=_estimate_noise_from_siblings(paths, runs), noise_source="in the same folder")
-
-
-def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSummary]) -> SeedVariance | None:
-    """Estimate the variance from sibling run folders whose losses are near the best of `runs`."""
-    folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
-    siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
-    sibling_runs = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
-    best = min(
-        (loss for run in runs if (loss := get_final_loss(run)) is not None and math.isfinite(loss)), default=None
-    )
-    nearby_recipes = [] if best is None else find_recipes_near(best, [runs[0], *sibling_runs])
-    return estimate_moderated_variance({recipe.label: recipe.losses for recipe in nearby_recipes})
-
-
-def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
-    """Raise CheckpointError unless all runs were evaluated on the same validation split."""
-    run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
-    if len(run_by_split) == 1:
-        run_by_split = {f"{num_tokens:,} targets": run for run in runs if (num_tokens := run.result.get("num_targets"))}
-    if len(run_by_split) > 1:
-        examples = "; ".join(f"{run.name}: {split}" for split, run in list(run_by_split.items())[:2])
-        raise CheckpointError(
-            f"the runs have different validation splits, so their losses are not comparable ({examples})"
-        )
-
-
-def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: list[str]) -> LossTable:
-    """Build the loss table, pairing runs that have the same seed and data order."""
-    runs = [run for recipe in recipes for run in recipe.runs]
-    has_digests = all(_read_digests(run) for run in runs)
-    fingerprints = {run.path: _read_digests(run) if has_digests else _fingerprint_settings(run) for run in runs}
-    if has_branches := any(run.is_branch for run in runs):  # a shared trunk pairs runs, whatever data follows
-        fingerprints = {run.path: {"blocks": "", "initial_weights": ""} for run in runs}
-    losses: dict[str, dict[PairingKey, float]] = {}
-    init_digests: dict[PairingKey, set[str]] = {}
-    for recipe in recipes:
-        first = recipe.runs[0]
-        name = recipe.label or first.name
-        recipe_losses = losses[str(first.path) if name in losses else name] = {}
-        branch_losses = recipe.collect_losses(lambda run: _get_final_loss(run, scope))
-        for run in recipe.runs:
-            loss = branch_losses[run.draw] if run.is_branch else _get_final_loss(run, scope)
-            pairing_key = PairingKey(_format_seeds(run.draw), fingerprints[run.path]["blocks"])
-            assert loss is not None
-            recipe_losses.setdefault(pairing_key, loss)
-            init_digests.setdefault(pairing_key, set()).add(fingerprints[run.path]["initial_weights"])
-    data = "same data order" if has_digests else "same data settings"
-    has_same_init = all(len(digests) == 1 for digests in init_digests.values())
-    pairing = f"same initial weights, {data}" if has_same_init else f"{data}, different initial weights"
-    if has_branches:
-        pairing = "same seed of the trunk"
-    if not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
-        pairing = ""  # for runs of another program, we do not know what the seed controls
-    return LossTable(
-        losses,
-        source="whole validation split" if scope == "full" else "validation subset",  # also a value in the JSON output
-        pairing=pairing,
-        evaluation_noise=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
-        unpaired_reason=_explain_unpaired(runs, fingerprints),
-        warnings=warnings,
-    )
-
-
-def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns, *, cache: TokenCache | None = None) -> EvaluationNoise | None:
-    def locate(run: RunSummary) -> Path:
-        return run.path if cache is None or run.final_loss is not None else get_results_folder(run.path, cache)
-
-    sums = [[read_validation_sums(locate(run), run.update or 0) for run in recipe.runs] for recipe in (a, b)]
-    sums_a, sums_b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
-    return (
-        estimate_evaluation_noise(sums_a, sums_b) if [len(sums_a), len(sums_b)] == [len(a.runs), len(b.runs)] else None
-    )
-
-
-def _read_digests(run: RunSummary) -> Record:
-    """Return the digests of the initial weights and the training data (`blocks`); empty if the run has none."""
-    digests = {
-        key: value for line in run.lineage for key, value in line.items() if key in ("initial_weights", "blocks")
-    }
-    return digests if len(digests) == 2 else {}
-
-
-def _fingerprint_settings(run: RunSummary) -> Record:
-    """Describe the data order and the model shape by their settings, as a substitute for `_read_digests`."""
-    shape = {key: value for key, value in run.settings.items() if key.startswith("model.")}
-    return {"blocks": repr(_get_data_order_settings(run)), "initial_weights": repr(shape)}
-
-
-def _explain_unpaired(runs: Sequence[RunSummary], fingerprints: Mapping[Path, Record]) -> str:
-    """Explain why two runs with the same seed cannot be paired; empty if all can."""
-    first_by_seed: dict[Hashable, RunSummary] = {}
-    for run in runs:
-        other = first_by_seed.setdefault(run.draw, run)
-        if fingerprints[run.path]["blocks"] != fingerprints[other.path]["blocks"]:
-            expected, actual = _get_data_order_settings(other), _get_data_order_settings(run)
-            differences = [
-                f"{key} {format_value(expected[key])} vs. {format_value(actual[key])}"
-                for key in expected
-                if expected[key] != actual[key]
-            ]
-            return f"data order differs ({', '.join(differences) or 'different data digests'})"
-    return ""
-
-
-def _get_data_order_settings(run: RunSummary) -> dict[str, Any]:
-    """Collect everything except the seed that determines a run's data order."""
-    legacy_defaults = get_legacy_defaults()  # for runs that predate a setting
-    settings = {key: run.settings.get(key, legacy_defaults.get(key)) for key in _DATA_ORDER_KEYS}
-    cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
-    return settings | {"token cache": cache and cache[:8], "budget": run.total_targets}
-
-
-def _format_seeds(seeds: Hashable) -> str:
-    return "/".join(map(_format_seeds, seeds)) if isinstance(seeds, tuple) else str(seeds)
-
-
-def _have_common_seed(groups: Sequence[Sequence[RunSummary]]) -> bool:
-    counts = Counter(seeds for group in groups for seeds in {run.draw for run in group})
-    return max(counts.values(), default=0) > 1
-
-
-# --- loss scope -------------------------------------------------------------------------------------------------------
-
-Scope = Literal["full", "subset"]  # the full validation split, or a fixed subset of it
-
-
-def _get_final_loss(run: RunSummary, scope: Scope) -> float | None:
-    """Return the run's final loss on a validation scope; NaN if the run diverged, None if it has none."""
-    if scope == "full" or run.is_diverged:
-        return get_final_loss(run)
-    is_finished = run.result.get("status") == "finished"  # otherwise a full validation may follow
-    return run.subset_loss if is_finished else None
-
-
-def _choose_scope(runs: Sequence[RunSummary]) -> Scope:
-    """Choose the full validation split, or the subset if finished runs were evaluated only on the subset."""
-    subset_only = [run for run in runs if get_final_loss(run) is None and _get_final_loss(run, "subset") is not None]
-    with_full_loss = [run for run in runs if not run.is_diverged and get_final_loss(run) is not None]
-    if not subset_only:
-        return "full"
-    if with_full_loss:
-        raise CheckpointError(
-            f"{subset_only[0].name} was evaluated only on the validation subset, but {with_full_loss[0].name} on the "
-            f"full split. Run `llama-c4 evaluate {subset_only[0].path}` to add the missing loss."
-        )
-    subsets: dict[Any, RunSummary] = {}
-    for run in subset_only:
-        keys = (
-            "evaluation.subset_blocks",
-            "evaluation.subset_seed",
-            "evaluation.context_length",
-            "model.context_length",
-        )
-        subsets.setdefault(tuple(run.settings.get(key) for key in keys), run)
-    if len(subsets) > 1:
-        first, second = list(subsets.values())[:2]
-        raise CheckpointError(
-            f"{first.name} and {second.name} were evaluated on different validation subsets. Evaluate both on the full "
-            f"split: llama-c4 evaluate {first.path} {second.path}"
-        )
-    return "subset"
-
-
-def _describe_unfinished_runs(runs: Sequence[RunSummary], scope: Scope) -> list[str]:
-    """Return a warning that lists the runs without a final loss, if there are any."""
-    unfinished = [run for run in runs if _get_final_loss(run, scope) is None]
-    if not unfinished:
-        return []
-    examples = [
-        f"{run.name} ({run.state}, {formatting.format_percent(run.targets, run.total_targets)})"
-        for run in unfinished[:3]
-    ]
-    remainder = [f"{len(unfinished) - 3} more"] if len(unfinished) > 3 else []
-    return [f"skipped runs without a final loss: {', '.join([*examples, *remainder])}"]
+def share_noise(studies: Sequence[Study]) -> list[Study]:
+    """Give each study without a variance estimate the estimate that has the most degrees of freedom."""
+    estimates = [(study.noise, study.name) for study in studies if study.noise]
+    if not estimates:
+        return list(studies)
+    noise, name = max(estimates, key=lambda estimate: estimate[0].spread_freedom)
+    return [study if study.noise else replace(study, borrowed_noise=noise, noise_source=name) for study in studies]

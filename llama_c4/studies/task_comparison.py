@@ -17,9 +17,8 @@ import numpy as np
 from llama_c4.checkpoint.paths import find_run_folder
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import format_count
-from llama_c4.results.final_losses import group_by_recipe, list_pooling_warnings
+from llama_c4.results.final_losses import group_by_recipe, group_by_seed, list_pooling_warnings
 from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
-from llama_c4.results.sources import get_seeds
 from llama_c4.results.task_results import TASKS_FOLDER, Score, TaskResult, read_ratios, read_results
 from llama_c4.stats.item_sampling import Ratio, estimate_difference
 from llama_c4.stats.t_tests import compare_means
@@ -27,9 +26,8 @@ from llama_c4.studies.table_formats import Cell, Number, Table
 from llama_c4.studies.task_tables import format_interval
 
 Results = Mapping[Path, TaskResult]
-Seeds = tuple[Hashable, Hashable]
-"""A run's seeds for pairing, which for a branch are those of its trunk, and its own seeds."""
-Recipe = Mapping[Seeds, Results]
+Models = Sequence[tuple[Hashable, Results]]
+"""The trained models of a recipe, each with its seed. The branches of one trunk have the same seed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,14 +89,12 @@ def compare_tasks(
     (label_a, recipe_a), *others = recipes.items()
     differences = []
     for label_b, recipe_b in others:
-        models = [*recipe_a.values(), *recipe_b.values()]
+        models = [model for _, model in (*recipe_a, *recipe_b)]
         for files in _match_results(models, names, f"{label_a} and {label_b}", warnings):
             results = [model[file] for model, file in zip(models, files, strict=True)]
             ratios = [read_ratios(file, result) for file, result in zip(files, results, strict=True)]
-            by_seed = [
-                dict(zip(recipe_a, ratios, strict=False)),
-                dict(zip(recipe_b, ratios[len(recipe_a) :], strict=True)),
-            ]
+            seeded = list(zip((seed for seed, _ in (*recipe_a, *recipe_b)), ratios, strict=True))
+            by_seed = [seeded[: len(recipe_a)], seeded[len(recipe_a) :]]
             first = results[0]
             if len({r.context_length for r in results}) > 1 and any(s.truncated for r in results for s in r.scores):
                 warnings.append(f"{first.name}: the context lengths differ, and some items are truncated")
@@ -112,10 +108,10 @@ def compare_tasks(
     return TaskComparison(differences, list(dict.fromkeys(warnings)))
 
 
-def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: bool) -> dict[str, Recipe]:
+def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: bool) -> dict[str, Models]:
     """Group runs by recipe, in the order of the paths. Any other path is a recipe of its own."""
     runs_by_path: dict[Path, list[RunSummary]] = {}
-    recipes: list[tuple[Path, str, Recipe]] = []
+    recipes: list[tuple[Path, str, Models]] = []
     for path in paths:
         run_dir = find_run_folder(path)
         if holds_task_results(path):
@@ -131,7 +127,7 @@ def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: b
             results = {}
         if not results:
             raise CheckpointError(f"{path} has no task results. Run `llama-c4 evaluate --tasks` on it first.")
-        recipes.append((path, str(path), {(None, None): results}))
+        recipes.append((path, str(path), [(None, results)]))
     origins = {run.path: path for path, runs in reversed(runs_by_path.items()) for run in runs}
     runs = merge_runs((run for runs in runs_by_path.values() for run in runs), pool_code=pool_code)
     warnings += list_pooling_warnings(runs)
@@ -139,18 +135,19 @@ def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: b
     if len(groups) == 1 and not recipes:  # the user compares seeds, or repetitions, of one recipe
         groups = [(str(path), tuple(runs)) for path, runs in runs_by_path.items()]
     for label, members in groups:
-        by_seed: dict[Seeds, Results] = {}
+        results_by_path = {run.path: _read_checkpoint_results(run.path, None, warnings) for run in members}
+        by_seed = group_by_seed([run for run in members if results_by_path[run.path]])
+        seeds = {run.path: seed for seed, group in by_seed.items() for run in group}
         for run in members:
-            results = _read_checkpoint_results(run.path, None, warnings)
-            update = next((result.update for result in results.values()), None)
-            if not results:
+            update = next((result.update for result in results_by_path[run.path].values()), None)
+            if not results_by_path[run.path]:
                 warnings.append(f"{run.name} {'diverged and ' * run.is_diverged}has no task results; it is left out")
-            elif by_seed.setdefault((run.draw, get_seeds(run.settings)), results) is not results:
+            elif run.path not in seeds:
                 warnings.append(f"{run.name} repeats a seed of {label}; it is left out")
             elif update != run.update:
                 warnings.append(f"{run.name} was last evaluated at update {update}, but is at update {run.update}")
-        if by_seed:
-            recipes.append((origins[members[0].path], label, by_seed))
+        if seeds:
+            recipes.append((origins[members[0].path], label, [(seeds[path], results_by_path[path]) for path in seeds]))
     return {label: recipe for _, label, recipe in sorted(recipes, key=lambda entry: paths.index(entry[0]))}
 
 
@@ -203,14 +200,14 @@ def _compare_score(
     result: TaskResult,
     score: Score,
     labels: tuple[str, str],
-    recipes: Sequence[Mapping[Seeds, Mapping[tuple[str, str], Ratio]]],
+    recipes: Sequence[Sequence[tuple[Hashable, Mapping[tuple[str, str], Ratio]]]],
     paired: bool | None,
 ) -> TaskDifference:
-    """Compare one metric, given each recipe's seed → (task, metric) → ratio."""
+    """Compare one metric, given the seed and the (task, metric) → ratio of each recipe's models."""
     weights, values, averages = list(score.weights.values()), [], []
     for recipe in recipes:
         dependent: dict[Hashable, list[list[Ratio]]] = {}  # the branches of one trunk count as one seed
-        for (seed, _), ratios in recipe.items():
+        for seed, ratios in recipe:
             dependent.setdefault(seed, []).append([ratios[task, score.metric] for task in score.weights])
         runs = {seed: _average_runs(group) for seed, group in dependent.items()}
         values.append({seed: float(np.dot(weights, [task.value for task in tasks])) for seed, tasks in runs.items()})

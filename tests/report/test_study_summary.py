@@ -9,6 +9,7 @@ from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
 from llama_c4.report.study_summary import card_to_json, read_studies, render_markdown, render_study_section
+from llama_c4.studies.setting_effects import find_boundary_optima, list_diverging_values, list_effects
 from tests.stats.published import COSINE
 from tests.studies.fake_studies import write_study
 
@@ -41,7 +42,7 @@ def study(tmp_path):
 
 def test_effects_give_the_loss_increase_of_each_value(study):
     (summary,) = read_studies(study)
-    effects = {(effect.setting, effect.value): effect for effect in summary.effects}
+    effects = {(effect.setting, effect.value): effect for effect in list_effects(summary)}
     assert {key: effect.verdict for key, effect in effects.items()} == {
         ("optim.lr", "0.002"): "worse",
         ("optim.lr", "0.005"): "undecided",
@@ -74,7 +75,7 @@ def test_inconclusive_result_suggests_more_seeds(tmp_path):
 def test_single_seeds_are_not_tested(tmp_path):
     write_study(tmp_path, {lr(0.002): runs(4.7), lr(0.004): runs(4.6)})
     (summary,) = read_studies(tmp_path)
-    assert [effect.verdict for effect in summary.effects] == ["observed"]
+    assert [effect.verdict for effect in list_effects(summary)] == ["observed"]
     assert "| not tested |" in render_markdown(tmp_path)
 
 
@@ -86,10 +87,10 @@ def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
     cells |= {cell(0.2): runs(4.61, 4.611, 4.612), cell(9.0): runs(math.nan)}
     write_study(tmp_path, cells | {cell(0.1, momentum=0.5): runs(4.9)})  # the others predate this setting
     (summary,) = read_studies(tmp_path)
-    assert (summary.boundary_optima, summary.diverging_values) == ({}, ["optim.weight_decay=9.0"])
-    assert [(effect.interval, effect.verdict) for effect in summary.effects if effect.setting == "optim.momentum"] == [
-        (None, "worse")
-    ]
+    assert (find_boundary_optima(summary), list_diverging_values(summary)) == ({}, ["optim.weight_decay=9.0"])
+    assert [
+        (effect.interval, effect.verdict) for effect in list_effects(summary) if effect.setting == "optim.momentum"
+    ] == [(None, "worse")]
     assert re.search(r"No recipe.*`optim\.weight_decay=9\.0`.*finished", render_markdown(tmp_path))
 
 
@@ -104,8 +105,8 @@ def test_variance_is_not_shared_across_corpora(tmp_path):
     other = [(*lr(rate), ("data.name", "c4")) for rate in (0.002, 0.004)]
     write_study(tmp_path, CELLS | {other[0]: runs(3.7), other[1]: runs(3.6)})
     known, unknown = read_studies(tmp_path)
-    assert known.ranking.noise is not None
-    assert unknown.ranking.noise is None
+    assert known.noise is not None
+    assert unknown.noise is None
 
 
 def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):

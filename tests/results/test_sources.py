@@ -17,9 +17,8 @@ from llama_c4.report.plotting.spec import Layer, Plot
 from llama_c4.report.run_details import render_run_details, render_runs_table
 from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import read_run, scan
-from llama_c4.studies.comparison import compare
-from llama_c4.studies.ranking import rank_recipes
-from llama_c4.studies.study import read_final_losses
+from llama_c4.studies.comparable_runs import read_comparable_runs
+from llama_c4.studies.study import Study
 from tests.fake_runs import BATCH_TOKENS, healthy, write_run
 
 BRANCH_UPDATE = 60
@@ -64,11 +63,11 @@ def test_branches_of_one_trunk_count_as_one_seed(tmp_path):
     folders = [write_child(root, trunk, seed=seed, offset=seed / 100) for seed in (1, 2, 3)]
     for seed in (1, 2, 3):
         write_child(root, trunk, lr=0.002, seed=seed, offset=0.5 + seed / 100)
-    table = read_final_losses([root])
-    (loss,) = table.losses["lr=0.001"].values()
+    study = read_comparable_runs([root])
+    (loss,) = study.losses["lr=0.001"].values()
     assert loss == pytest.approx(fmean(read_run(folder).final_loss for folder in folders))
-    assert not compare(table).contrasts  # one trunk gives no variance estimate
-    assert ["count as one seed" in warning for warning in table.warnings] == [True]
+    assert not study.contrasts  # one trunk gives no variance estimate
+    assert ["count as one seed" in warning for warning in study.warnings] == [True]
 
 
 def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
@@ -77,9 +76,9 @@ def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
         trunk = write_trunk(tmp_path, index)
         for lr, values in offsets.items():
             write_child(tmp_path / "branches", trunk, lr=lr, offset=values[index])
-    table = read_final_losses([tmp_path / "branches"])
-    assert not table.warnings
-    (contrast,) = compare(table).contrasts.values()
+    study = read_comparable_runs([tmp_path / "branches"])
+    assert not study.warnings
+    (contrast,) = study.contrasts.values()
     assert contrast.p == pytest.approx(stats.ttest_rel(*offsets.values()).pvalue)
 
 
@@ -143,7 +142,7 @@ def test_error_rates_when_the_trunk_explains_most_of_the_variance():
     rng, covered, false_positives = np.random.default_rng(0), [], []
     for _ in range(400):
         losses = 3 + 0.003 * (0.95**0.5 * rng.normal(size=2) + 0.05**0.5 * rng.normal(size=(6, 2)))
-        entries = rank_recipes({str(index): dict(enumerate(row)) for index, row in enumerate(losses)}).entries
+        entries = Study.from_losses({str(index): dict(enumerate(row)) for index, row in enumerate(losses)}).ranking
         covered += [abs(entry.loss - 3) <= entry.reach for entry in entries]
         false_positives.append(not all(entry.may_be_best for entry in entries))
     assert fmean(false_positives) <= 0.05
@@ -171,7 +170,7 @@ def test_comparing_the_loss_of_a_transformers_folder_suggests_evaluate(tmp_path)
     for name in ("config.json", "model.safetensors"):
         (tmp_path / name).touch()
     with pytest.raises(CheckpointError, match="llama-c4 evaluate"):
-        read_final_losses([tmp_path, write_trunk(tmp_path / "runs", 1)])
+        read_comparable_runs([tmp_path, write_trunk(tmp_path / "runs", 1)])
 
 
 def test_a_figure_has_one_line_per_recipe_and_one_curve_per_trunk(tmp_path):
@@ -187,4 +186,4 @@ def test_a_figure_has_one_line_per_recipe_and_one_curve_per_trunk(tmp_path):
 
 def test_comparing_a_trunk_with_its_branch_warns(tmp_path):
     write_child(tmp_path, write_trunk(tmp_path, 1))
-    assert any("share a trunk" in warning for warning in read_final_losses([tmp_path]).warnings)
+    assert any("share a trunk" in warning for warning in read_comparable_runs([tmp_path]).warnings)

@@ -8,6 +8,7 @@ from scipy import stats
 
 from llama_c4.stats.distributions import minimum_detectable_effect, t_quantile
 from llama_c4.stats.multiple_comparisons import (
+    Contrast,
     compute_selection_bias,
     contrast_with_best,
     gupta_critical,
@@ -26,7 +27,7 @@ def test_paired_test_matches_worked_values():
     assert diff.deviation == pytest.approx(0.00102202, abs=1e-8)
     assert diff.interval() == (pytest.approx(0.0126322, abs=1e-7), pytest.approx(0.0177098, abs=1e-7))
     assert diff.p == pytest.approx(0.00150933, abs=1e-8)
-    assert diff.verdict() == "shown"
+    assert Contrast(diff, 2).verdict() == "shown"
     assert (round(diff.detectable_effect, 4), diff.required_seeds(0.001)) == (0.0033, 11)
     assert pairing_gain(a, b) == (pytest.approx(0.96, abs=0.005), pytest.approx(26, abs=0.5))
     assert compare_means(a, b, are_pairs=False).p == pytest.approx(0.00736, abs=1e-5)
@@ -46,7 +47,7 @@ def test_required_seeds():
 def test_insignificant_difference_is_inconclusive_not_equivalent():
     diff = compare_means(COSINE["sync 80"], COSINE["4 workers 80"])
     assert diff.interval() == (pytest.approx(-0.0148, abs=5e-5), pytest.approx(0.0222, abs=5e-5))
-    assert (diff.p, diff.verdict()) == (pytest.approx(0.476, abs=5e-4), "undecided")
+    assert (diff.p, Contrast(diff, 2).verdict()) == (pytest.approx(0.476, abs=5e-4), "undecided")
 
 
 def test_p_values_of_the_published_sweeps():
@@ -70,7 +71,7 @@ def test_a_recipe_against_a_fixed_loss():
 
 def test_identical_runs_have_zero_difference():
     diff = compare_means(COSINE["sync 80"], COSINE["sync 80"])
-    assert (diff.mean, diff.interval(), diff.p, diff.verdict()) == (0, (0, 0), 1, "equal")
+    assert (diff.mean, diff.interval(), diff.p, Contrast(diff, 2).verdict()) == (0, (0, 0), 1, "equal")
 
 
 def test_single_runs_need_an_external_variance():
@@ -185,7 +186,7 @@ def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
 
 def test_rounding_bounds_the_error_of_constant_differences():
     gap = compare_means({1: 3.31, 2: 3.33}, {1: 3.32, 2: 3.34})
-    assert gap.deviation == pytest.approx(0.01 / 6**0.5) and gap.verdict() == "undecided"
+    assert gap.deviation == pytest.approx(0.01 / 6**0.5) and Contrast(gap, 2).verdict() == "undecided"
 
 
 def test_copies_of_a_loss_count_as_one_run():

@@ -25,8 +25,9 @@ def write_study(folder: Path, cells: Mapping[tuple[tuple[str, Any], ...], Mappin
                 group, _, name = key.partition(".")
                 tree.setdefault(group, {})[name] = value
             (run / "config.yaml").write_text(yaml.safe_dump(tree))
+            budget = tree["training"]["total_tokens"]
             state = "interrupted" if loss is None else "diverged" if loss != loss else "finished"
-            (run / "status.json").write_text(json.dumps({"state": state, "targets": 65536, "total_targets": 65536}))
+            (run / "status.json").write_text(json.dumps({"state": state, "targets": budget, "total_targets": budget}))
             if state == "finished":
-                result = {"status": state, "loss": loss, "total_targets": 65536, "elapsed_seconds": 60.0}
+                result = {"status": state, "loss": loss, "total_targets": budget, "elapsed_seconds": 60.0}
                 (run / "result.json").write_text(json.dumps(result))

@@ -169,24 +169,17 @@ def test_unfinished_and_diverged_runs_are_reported(tmp_path, capsys):
     assert "finished runs only" in output
 
 
-DATA_ORDER_OVERRIDES = {
-    "loader": ("loader=v1", "data.loader"),
-    "context": ("model.context_length=128", "model.context_length"),
-}
-
-
-@pytest.mark.parametrize(("override", "key"), DATA_ORDER_OVERRIDES.values(), ids=DATA_ORDER_OVERRIDES.keys())
-def test_runs_with_different_data_orders_are_not_paired(override, key, tmp_path, capsys):
+@pytest.mark.parametrize("override", ["loader=v1", "model.context_length=128"])
+def test_runs_with_different_data_orders_are_paired_and_labelled(override, tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=(override,))
-    output = run_compare(capsys, tmp_path)
-    assert re.search(r"none: .*order differs", output) and key in output and "significantly" in output
+    assert re.search(r"3 \(seeds 1 2 3\).*different data settings", run_compare(capsys, tmp_path))
 
 
 def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("model.num_layers=2",))
-    assert re.search(r"same data.*different .*weights", run_compare(capsys, tmp_path))
+    assert re.search(r"different .*weights.*same data", run_compare(capsys, tmp_path))
 
 
 @pytest.mark.slow

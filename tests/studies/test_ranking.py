@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -16,9 +17,9 @@ from llama_c4.studies.ranking import (
     format_gap_to_best,
     format_loss_with_ci,
     format_names,
-    rank_recipes,
     summarize_ranking,
 )
+from llama_c4.studies.study import Study, share_noise
 from tests.fake_runs import healthy, write_run
 from tests.stats.published import COSINE
 
@@ -27,19 +28,19 @@ ONE_SEED = {name: {42: runs[42]} for name, runs in AT_80.items()}
 
 
 def test_summary_names_the_contenders() -> None:
-    ranking = rank_recipes(AT_80)
-    assert ranking.contenders == ["4 workers 80", "8 workers 80"]
-    assert "4 workers 80 and 8 workers 80" in summarize_ranking(ranking)[0]
+    study = Study.from_losses(AT_80)
+    assert study.contenders == ["4 workers 80", "8 workers 80"]
+    assert "4 workers 80 and 8 workers 80" in summarize_ranking(study)[0]
     variance = np.var(list(AT_80["sync 80"].values()), ddof=1)  # also the median of the three
     half_width = 2.447 * math.sqrt((4 * variance / math.log(2) + 2 * variance) / 6 / 3)
-    assert format_loss_with_ci(ranking.entries[0]) == f"3.3474 ± {half_width:.4f}"
+    assert format_loss_with_ci(study.ranking[0]) == f"3.3474 ± {half_width:.4f}"
 
 
 def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
-    ranking = rank_recipes(ONE_SEED)
-    assert [entry.recipe for entry in ranking.entries] == ["sync 80", "4 workers 80", "8 workers 80"]
-    assert (format_loss_with_ci(ranking.entries[1]), format_gap_to_best(ranking.entries[1])) == ("3.3497", "+0.0042")
-    no_test, sd_hint = summarize_ranking(ranking)
+    study = Study.from_losses(ONE_SEED)
+    assert [entry.recipe for entry in study.ranking] == ["sync 80", "4 workers 80", "8 workers 80"]
+    assert (format_loss_with_ci(study.ranking[1]), format_gap_to_best(study.ranking[1])) == ("3.3497", "+0.0042")
+    no_test, sd_hint = summarize_ranking(study)
     assert no_test.startswith("No significance test") and no_test.endswith("runtime.seed=43,44.")
     assert "0.0042 lower" in sd_hint and "less than 0.0015" in sd_hint  # 0.004156 / (1.96 √2)
 
@@ -47,10 +48,11 @@ def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
 def test_borrowed_noise_is_marked() -> None:
     noise = estimate_pooled_variance(COSINE, near=1)
     assert noise is not None
-    ranking = rank_recipes(ONE_SEED, (noise, "stage 20m"))
-    assert ranking.contenders == ["4 workers 80", "8 workers 80"]
-    assert "0.0035" in summarize_ranking(ranking)[-1] and "9 recipes of stage 20m" in summarize_ranking(ranking)[-1]
-    assert rank_recipes(AT_80, (noise, "stage 20m")).noise_source == ""
+    study = replace(Study.from_losses(ONE_SEED), borrowed_noise=noise, noise_source="stage 20m")
+    assert study.contenders == ["4 workers 80", "8 workers 80"]
+    assert "0.0035" in summarize_ranking(study)[-1] and "9 recipes of stage 20m" in summarize_ranking(study)[-1]
+    studies = [Study.from_losses(losses, name=str(i)) for i, losses in enumerate((ONE_SEED, AT_80, COSINE))]
+    assert [study.noise_source for study in share_noise(studies)] == ["2", "", ""]
 
 
 @pytest.mark.slow
@@ -58,29 +60,33 @@ def test_selection_bias_excludes_the_shared_seed_effect() -> None:
     random, actual_bias, predicted_bias = np.random.default_rng(1), [], []
     for _ in range(300):
         losses = 3 + random.normal(0, 0.02, 3) + random.normal(0, 0.003, (6, 3))
-        ranking = rank_recipes({str(index): dict(enumerate(runs.tolist())) for index, runs in enumerate(losses)})
-        actual_bias.append(losses.mean() - ranking.entries[0].loss)
-        predicted_bias.append(ranking.selection_bias)
+        study = Study.from_losses({str(index): dict(enumerate(runs.tolist())) for index, runs in enumerate(losses)})
+        actual_bias.append(losses.mean() - study.ranking[0].loss)
+        predicted_bias.append(study.selection_bias)
     assert np.mean(predicted_bias) == pytest.approx(np.mean(actual_bias), rel=0.1)
 
 
 def test_distant_recipe_uses_its_own_variance() -> None:
     near = {"a": {1: 3.0, 2: 3.002}, "b": {1: 3.01, 2: 3.012}}
-    entries = {entry.recipe: entry for entry in rank_recipes(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).entries}
+    entries = {
+        entry.recipe: entry for entry in Study.from_losses(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).ranking
+    }
     assert entries["c"].reach == pytest.approx(4.3027 * 0.05, rel=1e-4)  # its own sd, the prior's 2 df
     assert (entries["d"].reach, entries["d"].behind_low, entries["d"].may_be_best) == (None, None, False)
 
 
 def test_two_recipes_use_the_paired_test() -> None:
-    ranking = rank_recipes({"a": {1: 3.54, 2: 3.49}, "b": {1: 3.542, 2: 3.491}})
-    assert format_gap_to_best(ranking.entries[1]) == "+0.0015 [-0.0049, +0.0079], p = 0.20"  # 0.0015 ± 12.706 · 0.0005
-    assert ranking.runner_up_difference is not None
-    assert ranking.runner_up_difference.freedom == 1
+    study = Study.from_losses({"a": {1: 3.54, 2: 3.49}, "b": {1: 3.542, 2: 3.491}})
+    assert format_gap_to_best(study.ranking[1]) == "+0.0015 [-0.0049, +0.0079], p = 0.20"  # 0.0015 ± 12.706 · 0.0005
+    assert study.runner_up_difference is not None
+    assert study.runner_up_difference.freedom == 1
 
 
 def test_clear_winner_is_reported_as_significant() -> None:
-    assert summarize_ranking(rank_recipes(AT_80 | {"new": {42: 3.2, 43: 3.201}}))[0].startswith("new is significantly")
-    assert summarize_ranking(rank_recipes({"": {1: 3.0, 2: 3.1}})) == []
+    assert summarize_ranking(Study.from_losses(AT_80 | {"new": {42: 3.2, 43: 3.201}}))[0].startswith(
+        "new is significantly"
+    )
+    assert summarize_ranking(Study.from_losses({"": {1: 3.0, 2: 3.1}})) == []
 
 
 def test_long_name_lists_are_truncated() -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.results.run_summary import read_run, scan
+from llama_c4.studies.loss_table.columns import LISTING_HEADINGS
 from llama_c4.studies.run_table import COLUMNS, format_table_lines, list_footnotes, print_runs, sort_by_rank
 from tests.campaign import slots
 from tests.fake_runs import always_nan, healthy, write_run
@@ -165,7 +166,15 @@ def test_corrupt_files_are_named_below_the_table(tmp_path: Path) -> None:
 def test_piped_output_is_tsv_in_full_precision(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     print_runs(outputs)
     head, *rows = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
-    assert head == [*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"]
+    assert head == [
+        *(column.heading for column in COLUMNS),
+        "differs in",
+        "recipe",
+        "data seed",
+        "corpus",
+        "parameters",
+    ]
+    assert set(head) == LISTING_HEADINGS
     assert {len(row) for row in rows} == {len(head)}
     best = dict(zip(head, rows[0], strict=True))
     assert float(best["final loss"]) == healthy(120) + 0.06
@@ -201,7 +210,7 @@ def test_empty_folder_gives_a_hint_or_only_the_tsv_header(
     monkeypatch.chdir(tmp_path)
     for folder in (tmp_path, Path("outputs")):  # the default folder need not exist
         print_runs(folder)
-        assert capsys.readouterr().out.removesuffix("\n").split("\t")[:-4] == [c.heading for c in COLUMNS]
+        assert capsys.readouterr().out.removesuffix("\n").split("\t")[:-5] == [c.heading for c in COLUMNS]
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     print_runs(Path("outputs"))
     hint = capsys.readouterr().out

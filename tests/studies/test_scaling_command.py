@@ -9,6 +9,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.studies.scaling.observations import Observation, select_settings
 from llama_c4.studies.scaling.prediction import Prediction, score
+from tests.studies.fake_studies import write_study
 
 HEADER = "recipe,parameters,tokens,loss"
 ROWS = ["c4,78914048,1578280960,3.80028", "c4,153677376,3073547520,3.43265"]  # Gadre et al. 2024
@@ -103,7 +104,7 @@ def test_learning_rates_follow_a_power_law_in_any_row_order(scaling):
         (ROWS, ("--predict", "parameters=many"), "expected a count"),
         (ROWS, ("--predict", "parameters=1000"), "Choose a larger size"),
         (ROWS, ("--record",), "needs a target"),
-        ([*ROWS, ROWS[0]], TARGET, "line 4 repeats"),
+        ([*ROWS, ROWS[0]], TARGET, "line 4: recipe 'c4 parameters=78914048 tokens=1578280960' repeats line 2"),
         (["c4,big,20,3.8"], TARGET, "line 2: parameters='big'"),
     ],
 )
@@ -115,3 +116,94 @@ def test_a_stored_setting_that_does_not_affect_the_loss_does_not_prevent_scoring
     settings = {"data.name": "files", "data.max_duplicates": 0.5}
     run = Observation(recipe={}, parameters=10, tokens=200, settings=select_settings(settings), lr=None, losses={1: 3})
     assert score(Prediction(recipe="", parameters=10, tokens=200, settings=settings), [run]).observed == 3
+
+
+# --- tables of other programs -----------------------------------------------------------------------------------------
+
+SIZES = {25_000_000: 4.4, 75_000_000: 3.7, 200_000_000: 3.2}
+LARGER = ("--predict", "parameters=6e8", "--json")
+
+
+def summarize(result):
+    return [(p["recipe"], p["loss"], p["lr"]) for p in result["predictions"]]
+
+
+def build_sweep(template):
+    """Build a sweep over learning rates and batch sizes, with the columns that `template` selects."""
+    return [
+        template.format(n=n, d=20 * n, lr=lr, bs=bs, steps=n // 100 // bs, width=round(n**0.35), loss=loss)
+        for n, best in SIZES.items()
+        for bs in (64, 128)
+        for lr in (0.0005, 0.001, 0.002, 0.004, 0.008)
+        for loss in [best + bs / 1e4 + 0.02 * math.log(lr / 0.002) ** 2]
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("header", "template", "options"),
+    [
+        ("h,lr,ti,bs,loss,exp_name,D,N,D/N", "{width},{lr},{steps},{bs},{loss},h{width}_{lr}_{bs},{d},{n},20.0", ()),
+        ("name,num_params,tokens_trained,lr,bs,val_bpb,score", "{n}-{lr}-{bs},{n},{d},{lr},{bs},{loss},1{loss}", ()),
+        ("a,b,c,bs,loss", "{n},{d},{lr},{bs},{loss}", ("--parameters-column=a", "--tokens-column=b", "--lr-column=c")),
+    ],
+)
+def test_other_layouts_give_the_same_predictions(scaling, header, template, options):
+    plain = build_sweep("bs={bs},{n},{d},{lr},{loss}")
+    expected = summarize(scaling(plain, *LARGER, header="recipe,parameters,tokens,lr,loss"))
+    assert [(recipe, bool(loss and lr)) for recipe, loss, lr in expected] == [("bs=128", True), ("bs=64", True)]
+    assert summarize(scaling(build_sweep(template), *LARGER, *options, header=header)) == expected
+
+
+def test_columns_that_restate_the_size_define_no_recipe(scaling):
+    rows = [f"{depth},{row[3:]},{depth / 50}" for depth, row in zip((8, 12), ROWS, strict=True)]
+    header = "depth,num_params,tokens_trained,val_bpb,core_score"
+    (prediction,) = scaling(rows, *TARGET, "--json", header=header)["predictions"]
+    assert (prediction["loss"], prediction["warnings"]) == (pytest.approx(3.02650, abs=1e-5), [])
+
+
+@pytest.mark.parametrize("column", ["name", "optimizer"])
+def test_a_name_that_occurs_at_several_sizes_is_a_recipe(scaling, column):
+    rows = [f"{name},{lr},{n},{20 * n},{x + lr}" for n, x in SIZES.items() for name, lr in (("a", 0.1), ("b", 0.2))]
+    result = scaling(rows, *LARGER, header=f"{column},lr,parameters,tokens,loss")
+    assert [recipe for recipe, *_ in summarize(result)] == ["a", "b"]
+
+
+def test_a_missing_size_column_names_its_option(scaling):
+    assert "--tokens-column" in scaling(ROWS, header="recipe,parameters,length,loss", code=2)
+
+
+def test_a_table_of_means_gives_its_sd(scaling):
+    result = scaling([f"{row},3,0.02" for row in ROWS], *TARGET, "--json", header=f"{HEADER},seeds,sd")
+    assert result["predictions"][0]["seed_sd"] == 0.02
+
+
+@pytest.mark.slow
+def test_3000_rows_are_read_as_one_recipe_or_rejected_before_any_prediction(scaling):
+    rows = [f"run{n}x{i}q,{n},{20 * n},{loss + i / 1e4}" for n, loss in SIZES.items() for i in range(1000)]
+    (prediction,) = scaling(rows, "--json", header="name,parameters,tokens,loss")["predictions"]
+    assert (prediction["anchors"], prediction["observed"]) == ([[25_000_000, 4.4], [75_000_000, 3.7]], 3.2)
+    assert "--recipe-column" in scaling(rows, code=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["runs", "export"])
+def test_native_tables_give_the_predictions_of_their_folder(command, tmp_path, capsys):
+    folder, table = tmp_path / "runs", tmp_path / "dataset" / "runs.jsonl"
+    for n, loss in SIZES.items():
+        size = (("model.hidden_size", n // 10**5), ("training.total_tokens", 20 * n))
+        cells = {(*size, ("optim.beta2", b), ("optim.lr", 0.1)): {1: loss + b, 2: loss + b + 0.01} for b in (0.8, 0.9)}
+        write_study(folder / str(n), cells)
+        for path in folder.glob(f"{n}/*/result.json"):
+            path.write_text(json.dumps(json.loads(path.read_text()) | {"num_parameters": n}))
+    if command == "export":
+        assert main(["export", str(folder), "--as", "dataset", "--to", str(table.parent)]) == 0
+    else:
+        assert main(["runs", str(folder)]) == 0
+        (table := tmp_path / "runs.tsv").write_text(capsys.readouterr().out)
+    capsys.readouterr()
+    results = []
+    for source in (folder, table):
+        assert main(["scaling", str(source), *LARGER]) == 0
+        results.append(summarize(json.loads(capsys.readouterr().out)))
+    assert results[0] == results[1] and [recipe for recipe, *_ in results[0]] == ["beta2=0.8", "beta2=0.9"]

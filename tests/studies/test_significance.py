@@ -14,7 +14,7 @@ from markdown_it import MarkdownIt
 from llama_c4.commands.main import main
 from llama_c4.stats.seed_variance import estimate_moderated_variance
 from llama_c4.studies.diagnostics import find_outliers
-from llama_c4.studies.ranking import rank_recipes
+from llama_c4.studies.study import Study
 from tests.stats.published import WSD
 from tests.studies.fake_studies import write_study
 
@@ -76,7 +76,7 @@ def test_verdicts_intervals_and_p_values_agree_and_normal_runs_are_not_outliers(
     for _ in range(150):
         sizes = [4, *random.integers(1, 7, random.integers(1, 5))]
         losses = {str(i): dict(enumerate(random.normal(3 + 0.003 * i, 0.003, n))) for i, n in enumerate(sizes)}
-        for entry in rank_recipes(losses).entries[1:]:
+        for entry in Study.from_losses(losses).ranking[1:]:
             assert entry.may_be_best == (entry.behind_low <= 0) == (entry.p >= 0.05)
         flagged += bool(find_outliers(losses, estimate_moderated_variance(losses)))
     assert flagged <= 5

@@ -20,6 +20,7 @@ from llama_c4.results.final_losses import get_final_loss
 from llama_c4.results.run_summary import SEED_KEY, RunSummary, read_run
 from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.optima_output import format_optimum
+from llama_c4.studies.study import Study
 
 logger = get_logger(__name__)
 
@@ -108,7 +109,7 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
             "run the same command to resume"
         )
         return []
-    analysis, new_overrides = estimate_optima(runs, key), list[list[str]]()
+    analysis, new_overrides = estimate_optima(Study.from_runs(runs), key), list[list[str]]()
     for optimum in analysis.responses:  # one per combination of the other swept settings
         best_run_folders = {run.path for run in optimum.runs}
         best_jobs = [job for job, run in zip(jobs, runs, strict=True) if run.path in best_run_folders]

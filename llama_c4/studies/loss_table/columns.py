@@ -13,13 +13,32 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.fields import leaves, to_schema_key
 from llama_c4.results.labels import is_recipe_key
 from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.run_table import HEADINGS
 
 # Patterns match normalized names. A tuple lists patterns by priority: the first that matches any column is used.
 _VALIDATION_LOSS = r"(final )?(val|valid|validation|eval) (loss|bpb)|loss (val|valid|validation|eval)"
 _LOSS_HEADINGS = ("loss", "final validation loss", "final loss", _VALIDATION_LOSS, r"(.+ )?loss( .+)?")
 _SEED_HEADINGS = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ seed|random state")
 _NAME_HEADINGS = ("name", "run name", "run", "commit")
+_SIZE_HEADINGS = {
+    "parameters": (
+        "(num |n )?(parameters|params)",
+        "(model|total) (parameters|params)|param(eter)? count",
+        "model size",
+        "n",
+    ),
+    "tokens": (
+        "(total|num|n) (tokens|targets)|tokens",
+        "training total tokens|(num )?train(ing)? tokens|tokens (trained|seen)|token budget",
+        "targets",
+        "d",
+    ),
+    "lr": ("(optim )?lr|learning rate", "(peak|max|base) (lr|learning rate)"),
+}
+LISTING_HEADINGS = {
+    *("run", "state", "done", "update", "targets", "budget", "subset loss", "final loss", "lr", "seed", "targets/s"),
+    *("age", "evaluated loss", "evaluated update", "differs in", "recipe", "data seed", "corpus", "parameters"),
+}
+"""The headings by which the output of `llama-c4 runs` is recognized."""
 _STATUS_HEADING = "(run )?(status|state)"
 _NOT_A_SETTING = re.compile(
     r"|unnamed \d+|index|name|run|run name|commit|user|tags|sweep|runtime|step|global step|update|epoch|iter|iteration|"
@@ -38,6 +57,7 @@ class Columns:
         recipe: The columns named by `--recipe-column`, or else the column `recipe`.
         name: Run name.
         over: The swept hyperparameter, named by `--over`.
+        size: `parameters`, `tokens` and `lr` → column, if they are read and the table has them.
         settings: Other columns that may be hyperparameters.
         is_native: Whether `llama-c4 runs` or `llama-c4 export` wrote the table.
     """
@@ -52,6 +72,7 @@ class Columns:
     recipe: list[int]
     name: int | None
     over: int | None
+    size: dict[str, int]
     settings: list[int]
     is_native: bool
 
@@ -76,15 +97,10 @@ def is_known_column(name: str, options: TableOptions) -> bool:
     return name in user_columns or bool(re.fullmatch(pattern, normalize(name)))
 
 
-def find_columns(
-    header: list[str], options: TableOptions, swept_key: str | None, location: str
-) -> tuple[Columns, list[str]]:
+def find_columns(header: list[str], options: TableOptions, location: str) -> tuple[Columns, list[str]]:
     """Assign roles to columns, and return them with warnings about the choice.
 
     Args:
-        header: The column names.
-        options: Column names that the user chose.
-        swept_key: The hyperparameter given to `--over`, if any.
         location: File and line of the header, for errors.
 
     Raises:
@@ -130,6 +146,8 @@ def find_columns(
         if options.status_column is None
         else [require_column(options.status_column, "--status-column")]
     )
+    named = {"parameters": options.parameters_column, "tokens": options.tokens_column, "lr": options.lr_column}
+    size = {role: require_column(name, f"--{role}-column") for role, name in named.items() if name is not None}
     warnings = []
     if loss is None:
         # In Keras and Hugging Face's Trainer, `loss` is the training loss, so prefer a validation column. A `recipe`
@@ -151,10 +169,20 @@ def find_columns(
     count = detect("seeds") if seed is None else None
     if not recipe and (column := detect("recipe", flag="--recipe-column")) is not None:
         recipe = [column]
+    for role, headings in _SIZE_HEADINGS.items() if options.has_sizes else ():
+        if role not in size and (column := detect(*headings, flag=f"--{role}-column")) is not None:
+            size[role] = column
+            if not re.fullmatch(headings[0], names[column]):
+                warnings.append(f"{role}: read from column {header[column]!r}; --{role}-column selects another")
+        if role not in size and role != "lr":
+            raise DataError(
+                f"{location} has no column `{role}` among {_format_closest_columns(role, header)}. "
+                f"Name it with --{role}-column NAME, or use the header recipe,parameters,tokens,loss."
+            )
     is_export = {"run", "state", "final_loss", "best_subset_loss"} <= set(header)
-    is_listing = {"run", "state", "final loss"} <= set(header) <= HEADINGS
+    is_listing = {"run", "state", "final loss"} <= set(header) <= LISTING_HEADINGS
     is_native = is_export or is_listing
-    swept_matches = swept_key and (
+    swept_matches = (swept_key := options.over) and (
         lookup(swept_key) or [index for index, name in enumerate(header) if name.endswith(f".{swept_key}")]
     )
     columns = Columns(
@@ -167,6 +195,7 @@ def find_columns(
         status=status,
         recipe=recipe,
         name=None if recipe else detect(*_NAME_HEADINGS, flag="--recipe-column"),
+        size=size,
         settings=[
             index for index in find_unassigned(".*") if index not in status and _is_setting(header[index], is_native)
         ],

@@ -15,10 +15,17 @@ class TableOptions:
     Attributes:
         recipe_column: Columns whose values together identify a recipe (a configuration apart from its seeds).
         max_table_runs: Largest number of runs. A row that holds a mean counts as its number of seeds.
+        over: Key of the swept hyperparameter. If the table has such a column, recipe names include it as `KEY=VALUE`.
+        has_sizes: Also read each row's parameters, tokens and learning rate, and match recipes across sizes.
     """
 
     recipe_column: Sequence[str] = ()
     seed_column: str | None = None
     loss_column: str | None = None
     status_column: str | None = None
+    parameters_column: str | None = None
+    tokens_column: str | None = None
+    lr_column: str | None = None
     max_table_runs: int = MAX_RUNS
+    over: str | None = None
+    has_sizes: bool = False

@@ -2,40 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.results.corpus import is_corpus_key
-from llama_c4.stats.seed_variance import pool_reported_sds
+from llama_c4.results.final_losses import Recipe
+from llama_c4.results.labels import join_label, parse_label
 from llama_c4.studies.loss_table.columns import Columns, find_columns, is_known_column
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.parsing import Row, build_size_error, read_rows
 from llama_c4.studies.loss_table.recipes import identify_runs, normalize_number, read_column
-from llama_c4.studies.loss_table.rows import EMPTY_CELLS, list_rows, parse_number, select_runs
-from llama_c4.studies.study import LossTable, PairingKey
+from llama_c4.studies.loss_table.rows import EMPTY_CELLS, list_rows, parse_number, parse_positive, select_runs
 
 
-def read_table(path: Path, options: TableOptions | None = None, *, over: str | None = None) -> LossTable:
+@dataclass(frozen=True)
+class UnknownSeed:
+    """Stands for the seed of a run if the table has none. It differs between recipes, so such runs are never paired."""
+
+    number: int
+    recipe: str
+
+    def __str__(self) -> str:
+        return str(self.number)
+
+
+def read_table(path: Path, options: TableOptions) -> tuple[list[Recipe], bool, list[str]]:
     """Read a table with one row per run, or one mean per recipe with its number of `seeds` and optional `sd`.
 
-    A recipe is a configuration apart from its seeds. Every non-empty row is either used or listed in the result's
-    warnings.
-
-    Args:
-        path: The table file.
-        options: Column names and the size limit.
-        over: Key of the swept hyperparameter. If the table has such a column, recipe names include it as `KEY=VALUE`.
+    Returns:
+        The recipes (configurations apart from their seeds), whether the rows are means, and warnings. Every non-empty
+        row is either used or listed in a warning.
 
     Raises:
         DataError: The table is malformed, ambiguous or too large, or has no completed run.
     """
-    options = options or TableOptions()
     max_runs = options.max_table_runs
     rows_above_header, header, rows = read_rows(
         path, is_column=partial(is_known_column, options=options), max_rows=max_runs
     )
-    columns, warnings = find_columns(header.cells, options, over, f"{path}, line {header.line}")
+    columns, warnings = find_columns(header.cells, options, f"{path}, line {header.line}")
     if rows_above_header:
         warnings.append(f"skipped above the header: {list_rows(rows_above_header, columns)}")
     rows, row_losses, skipped = select_runs(path, rows, columns)
@@ -46,18 +54,18 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         )
     if columns.is_native:  # written by `llama-c4 runs` or `llama-c4 export`
         _check_one_corpus(path, rows, columns)
-    recipes, seeds, grouping_warnings = identify_runs(
-        path, rows, columns, over=over, is_explicit=bool(options.recipe_column)
-    )
+    has_decimal_comma = any("," in row.cells[columns.loss] for row in rows)
+    sizes = [_read_size(row, columns, f"{path}, line {row.line}", has_decimal_comma) for row in rows]
+    identities, grouping_warnings = identify_runs(path, rows, columns, options, sizes)
 
-    losses: dict[str, dict[PairingKey, float]] = {}
-    summaries: dict[str, tuple[float, float, int]] = {}
+    recipes: dict[str, Recipe] = {}
+    losses: dict[str, dict[Hashable, float]] = {}
     first_lines: dict[tuple[str, str], int] = {}
     num_runs = 0
-    for row, recipe, seed, loss in zip(rows, recipes, seeds, row_losses, strict=True):
-        location = f"{path}, line {row.line}"
-        if (first_line := first_lines.setdefault((recipe, seed), row.line)) != row.line:
-            repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first_line}"
+    for row, (name, variant, seed), size, loss in zip(rows, identities, sizes, row_losses, strict=True):
+        location, label = f"{path}, line {row.line}", " ".join(filter(None, (name, variant, join_label(size))))
+        if (first_line := first_lines.setdefault((label, seed), row.line)) != row.line:
+            repeated = f"recipe {label!r}{f' with seed {seed!r}' if seed else ''} repeats line {first_line}"
             if not columns.is_native or options.recipe_column or "recipe" not in header.cells:
                 fix = "Remove one row" if seed or columns.count is not None else "Add a column `seed`"
                 raise DataError(
@@ -66,28 +74,35 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
                 )
             skipped.append(f"skipped line {row.line}: {repeated}")  # e.g. a rerun with another thread count
             continue
-        if seed and columns.count is None:
-            losses.setdefault(recipe, {})[PairingKey(seed)] = loss
-            continue
-        count, sd = read_count_and_sd(row, columns, location)
+        count, sd = _read_count_and_sd(row, columns, location)
         num_runs += count
         if num_runs > max_runs:
             raise build_size_error(f"{location}: seeds={count:g}", max_runs)
-        # Unknown seeds get recipe-specific keys, so that they are never paired across recipes.
-        losses.setdefault(recipe, {}).update({PairingKey(str(number), recipe): loss for number in range(1, count + 1)})
-        if sd is not None:
-            summaries[recipe] = (loss, sd, count)
-    return LossTable(
-        losses,
-        source=path.name,
-        noise=pool_reported_sds(summaries.values()),
-        reported_sds={recipe: sd for recipe, (_, sd, _) in summaries.items()},
-        is_mean=columns.count is not None,
-        warnings=[*warnings, *skipped, *grouping_warnings],
-    )
+        seeds = [seed] if seed and columns.count is None else [UnknownSeed(i + 1, label) for i in range(count)]
+        losses.setdefault(label, {}).update(dict.fromkeys(seeds, loss))
+        recipes[label] = Recipe(label, losses[label], parse_label(name), sd=sd, size=size)
+    return list(recipes.values()), columns.count is not None, [*warnings, *skipped, *grouping_warnings]
 
 
-def read_count_and_sd(row: Row, columns: Columns, location: str) -> tuple[int, float | None]:
+def _read_size(row: Row, columns: Columns, location: str, has_decimal_comma: bool) -> dict[str, float]:
+    """Read a row's parameters, tokens and learning rate. The learning rate may be missing."""
+    size = {}
+    for role, index in columns.size.items():
+        text = row.cells[index]
+        if role == "lr" and text.lower() in EMPTY_CELLS:
+            continue
+        number = parse_positive(normalize_number(text, has_decimal_comma))
+        if number is None or (role != "lr" and (number < 1 or (number < 1000 and not number.is_integer()))):
+            expected = "a number > 0" if role == "lr" else "a count, such as 20400000 or 20.4M"
+            raise DataError(
+                f"{location}: {columns.header[index]}={text[:100]!r}: expected {expected}. Correct the cell, or choose "
+                f"another column with --{role}-column."
+            )
+        size[role] = number if role == "lr" else round(number)
+    return size
+
+
+def _read_count_and_sd(row: Row, columns: Columns, location: str) -> tuple[int, float | None]:
     """Read the number of seeds that a row averages, and their standard deviation if given."""
     text = "1" if columns.count is None else row.cells[columns.count]
     count = parse_number(normalize_number(text, has_decimal_comma="," in row.cells[columns.loss]))

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.results.labels import MAX_LABEL_KEYS
+from llama_c4.results.labels import GENERATED_SUFFIX, MAX_LABEL_KEYS, join_label, parse_label
 from llama_c4.studies.loss_table.columns import Columns, find_config_key, normalize
+from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.parsing import Row, format_cell
 from llama_c4.studies.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number
-from llama_c4.studies.run_table import GENERATED_SUFFIX
 
 _SEPARATE_HINT = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}  # in default run names
@@ -32,24 +32,25 @@ _NUMBER_IN_NAME = re.compile(
 
 
 def identify_runs(
-    path: Path, rows: list[Row], columns: Columns, *, over: str | None, is_explicit: bool
-) -> tuple[list[str], list[str], list[str]]:
+    path: Path, rows: list[Row], columns: Columns, options: TableOptions, sizes: Sequence[Mapping[str, float]]
+) -> tuple[list[tuple[str, str, str]], list[str]]:
     """Name the recipe and seed of each row.
 
     Args:
         path: The table file, for messages and as the default recipe name.
         rows: One row per run.
         columns: The roles of the columns.
-        over: Key of the swept hyperparameter, which recipe names must spell as `KEY=VALUE`.
-        is_explicit: Whether the user chose the recipe columns, in which case no other columns are added.
+        options: If the user chose the recipe columns, no other columns are added.
+        sizes: Each row's parameters, tokens and learning rate; empty unless `options.has_sizes` is set.
 
     Returns:
-        Recipe names, seeds (empty if the table has none), and warnings about inferred groupings.
+        Each row's recipe, variant and seed (empty if the table has none), and warnings about inferred groupings. The
+        variant is the run's name if nothing else distinguishes the rows of a recipe and size, and otherwise empty.
 
     Raises:
         DataError: A recipe or seed is empty, or a column could be a hyperparameter or a result.
     """
-    header = columns.header
+    header, over = columns.header, options.over
     for index in (columns.seed, *(index for index in columns.recipe if normalize(header[index]) == "recipe")):
         if index is not None and (blank := next((row for row in rows if not row.cells[index]), None)):
             raise DataError(f"{path}, line {blank.line}: {header[index]} is empty. Fill it in for every run.")
@@ -58,6 +59,10 @@ def identify_runs(
     values = {index: read_column(rows, index, header[index], has_decimal_comma) for index in used if index is not None}
     names, seeds = _read_names_and_seeds(rows, columns, values)
     varying = [index for index in columns.settings if len(set(values[index])) > 1]
+    scales = [(size.get("parameters"), size.get("tokens")) for size in sizes]
+    replicates = [(seed, *size.values()) for seed, size in zip(seeds, sizes, strict=True)]
+    if options.has_sizes:
+        varying = _drop_size_columns(varying, columns, values, scales, replicates)
     # The terminal table of `llama-c4 runs` has run names but few settings; runs.jsonl has every setting that differs.
     is_terminal_table = columns.is_native and columns.name is not None and "final loss" in header
     has_all_settings = columns.is_native and not is_terminal_table
@@ -71,12 +76,15 @@ def identify_runs(
             ]
         return _unify_spellings([_expand_key(text, over) or path.stem for text in labels])
 
+    def has_repeats(recipes: Sequence[Hashable]) -> bool:
+        return len(set(zip(recipes, replicates, strict=True))) < len(rows)
+
     warnings = []
-    recipes = build_labels(columns.recipe)
+    recipes, variants = build_labels(columns.recipe), [""] * len(rows)
     if is_terminal_table:
         recipes = build_labels(varying, with_names=True)
         warnings.append("recipes are inferred from run names; for exact ones, use `llama-c4 runs > runs.tsv`")
-    elif is_explicit or (columns.recipe and len(set(zip(recipes, seeds, strict=True))) == len(rows)):
+    elif options.recipe_column or (columns.recipe and not has_repeats(recipes)):
         inconsistent_columns = [
             i for i in varying if _varies_within_groups(values[i], recipes) and len(set(values[i])) < len(rows)
         ]
@@ -100,13 +108,13 @@ def identify_runs(
         recipes = build_labels(chosen)
         inferred = [index for index in added_columns if index != columns.over]
         names_are_ids = bool(added_columns) and len(set(names)) == len(rows)
-        if (
-            columns.name is not None
-            and not has_all_settings
-            and not names_are_ids
-            and _varies_within_groups(names, recipes)
-        ):
-            if added_columns and len(set(zip(recipes, seeds, strict=True))) == len(rows):
+        has_names = columns.name is not None and not has_all_settings
+        if has_names and options.has_sizes and not _varies_within_groups(scales, names):
+            if has_repeats(recipes):
+                variants = names
+                warnings.append("no run name occurs at two sizes, so names define no recipe; each size's best is used")
+        elif columns.name is not None and has_names and not names_are_ids and _varies_within_groups(names, recipes):
+            if added_columns and not has_repeats(recipes):
                 warnings.append(f"runs of one recipe differ in {header[columns.name]!r}; {_SEPARATE_HINT}")
             else:
                 recipes = build_labels(chosen, with_names=True)
@@ -115,28 +123,64 @@ def identify_runs(
             formatted = ", ".join(repr(header[index]) for index in chosen)
             warnings.append(f"runs are grouped into recipes by {formatted}; --recipe-column selects other columns")
 
-    warnings += _check_ignored_columns(rows, columns, recipes)
+    warnings += _check_ignored_columns(rows, columns, list(zip(recipes, scales, strict=True)))
     if len(columns.recipe) == 1:
-        warnings += _separate_versions(recipes, [row.cells[columns.recipe[0]] for row in rows], seeds)
+        warnings += _separate_versions(recipes, [row.cells[columns.recipe[0]] for row in rows], replicates)
+    if options.has_sizes and columns.is_native and not options.recipe_column:
+        recipes = _drop_size_settings(recipes, scales)
     by_case = defaultdict(list)
     for recipe in dict.fromkeys(recipes):
         by_case[recipe.casefold()].append(repr(recipe))
     if similar := [" and ".join(group) for group in by_case.values() if len(group) > 1]:
         warnings.append(f"recipes that differ only in case are kept separate: {'; '.join(similar)}")
-    return recipes, seeds, warnings
+    return list(zip(recipes, variants, seeds, strict=True)), warnings
 
 
-def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]) -> list[str]:
+def _drop_size_columns(
+    indices: list[int],
+    columns: Columns,
+    values: dict[int, list[str]],
+    scales: Sequence[Hashable],
+    replicates: Sequence[Hashable],
+) -> list[int]:
+    """Drop the columns that define no recipe across sizes.
+
+    These are columns that follow from the size and the other columns, such as the width or the number of steps, and
+    columns that are not needed to distinguish rows and have no value at two sizes, such as names and results.
+
+    Args:
+        scales: Each row's size and budget.
+        replicates: Each row's size, budget, learning rate and seed.
+    """
+    kept: list[int] = []
+    for index in sorted(indices, key=lambda index: len(set(values[index]))):  # batch sizes before numbers of steps
+        groups = [tuple(values[other][row] for other in (*columns.recipe, *kept)) for row in range(len(scales))]
+        context = scales if _varies_within_groups(scales, values[index]) else replicates
+        is_needed = _varies_within_groups(values[index], list(zip(groups, context, strict=True)))
+        if is_needed or not _varies_within_groups(values[index], groups):
+            kept.append(index)
+    return sorted(kept)
+
+
+def _drop_size_settings(labels: list[str], scales: Sequence[Hashable]) -> list[str]:
+    """Drop the learning rate, and the settings that change only with the size, from the labels of `llama-c4 runs`."""
+    settings = [parse_label(label) for label in labels]
+    keys = {key for recipe in settings for key in recipe} - {"lr", "optim.lr"}
+    keys = {key for key in keys if _varies_within_groups([recipe.get(key) for recipe in settings], scales)}
+    return [join_label({key: value for key, value in recipe.items() if key in keys}) for recipe in settings]
+
+
+def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: Sequence[Hashable]) -> list[str]:
     """Warn about unequal training lengths, and about ignored columns (grad_acc, z_loss) that may be hyperparameters."""
     used = {*columns.recipe, *columns.settings, *columns.status, columns.over, columns.name}
-    used |= {columns.loss, columns.seed, columns.data_seed}
+    used |= {columns.loss, columns.seed, columns.data_seed, *columns.size.values()}
     suspects, warnings = [], []
     for index, name in enumerate(columns.header):
         if columns.is_native or index in used or find_config_key(name):
             continue
         cells = [row.cells[index] for row in rows]
         if _RUN_LENGTH_HEADING.fullmatch(normalize(name)):
-            if len(lengths := {parse_number(cell) or 0.0 for cell in cells if cell}) > 1:
+            if len(lengths := {parse_number(cell) or 0.0 for cell in cells if cell}) > 1 and not columns.size:
                 warnings.append(f"training lengths differ: {name!r} ranges from {min(lengths):g} to {max(lengths):g}")
         elif 2 * len(set(cells)) <= len(rows) and _varies_within_groups(cells, recipes):
             suspects.append(repr(name))
@@ -145,7 +189,7 @@ def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]
     return warnings
 
 
-def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str]) -> list[str]:
+def _separate_versions(recipes: list[str], spellings: list[str], seeds: Sequence[Hashable]) -> list[str]:
     """Warn about names such as 2.1 and 2.10, which are equal as numbers but may be different versions.
 
     If runs under the two spellings share a seed, they cannot be one recipe, so `recipes` is edited in place to separate

@@ -29,12 +29,20 @@ _SUMMARY_ROW_PATTERN = re.compile(
     r"standard deviation|variance|min|max|minimum|maximum|count"
 )
 _MAX_LISTED = 10
+_SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 
 
 def parse_number(text: str) -> float | None:
     """Parse a number with a decimal point or comma; return None for any other text."""
     text = text.replace(",", ".")
     return float(text) if re.fullmatch(f"[-+]?{NUMBER_PATTERN}", text) else None
+
+
+def parse_positive(text: str) -> float | None:
+    """Parse a positive number such as `4e8`, `411,616,256` or `1.4B`; return None for any other text."""
+    scale = _SUFFIXES.get(text[-1:].lower())
+    number = parse_number(text[:-1].strip() if scale else text)
+    return number * (scale or 1) if number is not None and 0 < number < 1e30 else None
 
 
 def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row], list[float], list[str]]:

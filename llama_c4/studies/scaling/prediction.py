@@ -7,7 +7,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from llama_c4.results.labels import find_differing_keys
+from llama_c4.config.errors import DataError
+from llama_c4.results.labels import find_differing_keys, parse_label
 from llama_c4.stats import scaling
 from llama_c4.stats.optimum_fit import fit_optimum
 from llama_c4.stats.scaling import ExtrapolationError, Ladder, Normal, Point, TooFewRunsError, is_close
@@ -17,6 +18,8 @@ from llama_c4.studies.scaling.observations import LR_KEY, Observation, Settings,
 CALIBRATED_PARAMETERS = (7e6, 7e9)
 CALIBRATED_TOKENS_PER_PARAMETER = (20, 200)
 MIN_CALIBRATED_STEP = 1.4
+MAX_PAIRS = 1_000_000
+"""Limit on targets × observations, to which the time of the predictions is proportional."""
 EDGE_WARNING = "the best learning rate is at the edge of its grid"
 _WEB_TEXT = ("c4", "fineweb", "refinedweb", "openwebtext", "redpajama", "dclm")
 _BATCH_KEY, _OPTIMIZER_KEY = "training.batch_tokens", "optim.name"
@@ -123,12 +126,24 @@ def predict(observations: Sequence[Observation], target: Target, *, noise: float
     return prediction
 
 
+def predict_all(
+    observations: Sequence[Observation], targets: Sequence[Target], *, noise: float | None = None
+) -> list[Prediction]:
+    """Predict several targets. Raises DataError if that would take minutes."""
+    if len(targets) * len(observations) > MAX_PAIRS:
+        raise DataError(
+            f"{len(targets):,} predictions from {len(observations):,} results are too many; their product may be at "
+            f"most {MAX_PAIRS:,}. Select fewer runs, or name the columns that define a recipe with --recipe-column."
+        )
+    return [predict(observations, target, noise=noise) for target in targets]
+
+
 def score(prediction: Prediction, observations: Sequence[Observation]) -> Score:
     """Score a prediction against the target's runs. If several match, as in a learning-rate sweep, use the best."""
 
     def matches(run: Observation) -> bool:
         if not prediction.settings:
-            return run.label == prediction.recipe
+            return parse_label(run.label) == parse_label(prediction.recipe)
         # A stored prediction may list further settings.
         return all(run.settings.get(key) == value for key, value in prediction.settings.items() if affects_loss(key))
 
@@ -139,7 +154,7 @@ def score(prediction: Prediction, observations: Sequence[Observation]) -> Score:
 def back_test(observations: Sequence[Observation], *, noise: float | None = None) -> list[Score]:
     """Predict every finished recipe and size from the runs that precede it, where that is possible."""
     targets = {(run.label, run.parameters, run.tokens): run for run in observations}
-    predictions = [predict(observations, targets[key], noise=noise) for key in sorted(targets)]
+    predictions = predict_all(observations, [targets[key] for key in sorted(targets)], noise=noise)
     return [score(prediction, observations) for prediction in predictions if prediction.loss is not None]
 
 
@@ -312,7 +327,7 @@ def _add_lr(prediction: Prediction, inputs: Sequence[Observation], target: Targe
         if not grids:
             continue
         runs = min(grids, key=lambda runs: (count_differences(runs[0]), min(run.loss for run in runs)))
-        losses = {run.lr: run.losses for run in sorted(runs, key=lambda run: run.lr or 0) if run.lr}
+        losses = {run.lr: run.losses for run in sorted(runs, key=lambda run: (run.lr or 0, -run.loss)) if run.lr}
         fit = fit_optimum(losses, _estimate_noise(runs, noise))
         if fit and (optimum := scaling.estimate_log_optimum(fit, losses)):
             log_optima[size] = optimum

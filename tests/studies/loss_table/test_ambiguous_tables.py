@@ -3,15 +3,15 @@
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.loss_table.reader import read_table
+from llama_c4.studies.study import Study
 
 
 @pytest.fixture
 def read(tmp_path):
     def read(rows, header="recipe,seed,loss"):
         (tmp_path / "losses.csv").write_text("\n".join([header, *rows.split()]))
-        table = read_table(tmp_path / "losses.csv")
-        return {name: len(runs) for name, runs in table.losses.items()}, " ".join(table.warnings)
+        table = Study.from_table(tmp_path / "losses.csv")
+        return {name: len(runs) for name, runs in table.losses.items()}, " ".join(table.notes)
 
     return read
 
@@ -46,8 +46,8 @@ def test_unequal_training_lengths_are_reported(read):
 @pytest.mark.parametrize(("first", "expected"), [("optimizer", 3.5), ("recipe", 3.0)])
 def test_the_validation_loss_is_preferred_to_a_training_loss(first, expected, tmp_path):
     (tmp_path / "t.csv").write_text(f"{first},seed,loss,eval_loss\na,1,3.0,3.5\nb,1,3.1,3.4")
-    table = read_table(tmp_path / "t.csv")
-    assert list(table.losses["a"].values()) == [expected] and "eval_loss" in table.warnings[0]
+    table = Study.from_table(tmp_path / "t.csv")
+    assert list(table.losses["a"].values()) == [expected] and "eval_loss" in table.notes[0]
 
 
 def test_column_oriented_json_is_rejected_with_the_pandas_call(read):

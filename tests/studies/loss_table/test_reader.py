@@ -12,10 +12,11 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
 from llama_c4.results.run_summary import scan
+from llama_c4.studies.comparable_runs import read_comparable_runs
+from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
-from llama_c4.studies.loss_table.reader import read_table
 from llama_c4.studies.run_table import format_table_lines, format_tsv, list_footnotes
-from llama_c4.studies.study import read_final_losses
+from llama_c4.studies.study import Study
 from tests.studies.fake_studies import write_study
 
 PLAIN = "recipe,seed,loss\na,1,3.25\na,2,3.5\nb,1,3.125\nb,2,3.75\n"
@@ -28,14 +29,14 @@ def read(tmp_path):
     def read(content, over=None, **options):
         path = tmp_path / "t.csv"
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        return read_table(path, TableOptions(**options), over=over)
+        return Study.from_table(path, TableOptions(**options, over=over))
 
     return read
 
 
 def losses(table):
     return {
-        recipe: {draw.seed: "nan" if math.isnan(loss) else loss for draw, loss in runs.items()}
+        recipe: {format_seed(seed): "nan" if math.isnan(loss) else loss for seed, loss in runs.items()}
         for recipe, runs in table.losses.items()
     }
 
@@ -59,7 +60,7 @@ FORMS = {
 @pytest.mark.parametrize("content", FORMS.values(), ids=FORMS)
 def test_file_format_does_not_change_the_result(read, content):
     table = read(content)
-    assert (losses(table), table.warnings) == (EXPECTED, [])
+    assert (losses(table), table.notes) == (EXPECTED, [])
 
 
 @pytest.mark.parametrize(
@@ -74,13 +75,13 @@ def test_file_format_does_not_change_the_result(read, content):
 def test_rows_that_are_not_completed_runs_are_skipped_and_named(read, row):
     table = read(WITH_STATUS + row)
     assert losses(table) == EXPECTED
-    assert "line 6" in table.warnings[0]
+    assert "line 6" in table.notes[0]
 
 
 def test_titles_and_long_lists_of_skipped_rows_are_named(read):
     table = read("Loss, by optimizer\n\n" + PLAIN + "c,1,\n" * 30)
     assert losses(table) == EXPECTED
-    assert "line 1" in table.warnings[0] and "18-37" in table.warnings[1]
+    assert "line 1" in table.notes[0] and "18-37" in table.notes[1]
 
 
 @pytest.mark.parametrize("row", ["c,1,NaN,failed", "c,1,,diverged", "c,1,2.0,diverged", "c,1,-Infinity,", "c,1,1e999,"])
@@ -106,7 +107,7 @@ def test_recipes_may_be_named_like_summaries(read):
     ],
 )
 def test_doubtful_readings_warn(read, content, named):
-    assert named in read(content).warnings[0]
+    assert named in read(content).notes[0]
 
 
 @pytest.mark.parametrize(
@@ -167,7 +168,7 @@ def test_tables_written_by_pandas(read):
         assert losses(read(text)) == EXPECTED
     means = read(frame.groupby("optimizer").val_loss.agg(seeds="count", loss="mean", std="std").to_csv())
     assert means.is_mean and losses(means)["a"] == {"1": 3.375, "2": 3.375}
-    assert means.noise is not None
+    assert means.stated_noise is not None
 
 
 @pytest.mark.parametrize(
@@ -234,7 +235,7 @@ def test_random_tables_round_trip(tmp_path):
                 lr_text, seed_text = (rng.choice(["{:g}", "{:e}", " {:.4f} "]).format(x) for x in (lr, seed))
                 note = "".join(rng.choices('ab,;|"\n\té', k=6))
                 writer.writerow({"lr": lr_text, "seed": seed_text, "loss": loss, "notes": note})
-        table = losses(read_table(path))
+        table = losses(Study.from_table(path))
         assert len(table) == len({seed for by_seed in table.values() for seed in by_seed}) == 3
         assert {(float(name[3:]), float(s)): x for name in table for s, x in table[name].items()} == runs
 
@@ -277,8 +278,10 @@ def export(folder):
 @pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
 def test_native_tables_match_their_folder(read, study, write):
     text = write(study)
-    assert sorted(map(str, losses(read(text)).items())) == sorted(map(str, losses(read_final_losses([study])).items()))
-    assert len(read(text).warnings) == 1 and "interrupted" in read(text).warnings[0]
+    assert sorted(map(str, losses(read(text)).items())) == sorted(
+        map(str, losses(read_comparable_runs([study])).items())
+    )
+    assert len(read(text).notes) == 1 and "interrupted" in read(text).notes[0]
     for over in ("lr", "optim.lr"):
         assert {f"{over}=0.004", "beta1=0.9"} in [set(name.split()) for name in read(text, over).losses]
 
@@ -289,7 +292,7 @@ def test_terminal_listing_groups_runs_like_its_folder(read, study, width):
     table = read(
         "\n".join([*(line.plain for line in format_table_lines(runs, width=width)), *list_footnotes(runs, width=width)])
     )
-    assert list(losses(table).values()) == list(losses(read_final_losses([study])).values())
+    assert list(losses(table).values()) == list(losses(read_comparable_runs([study])).values())
 
 
 @pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
