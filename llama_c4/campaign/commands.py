@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun
-from llama_c4.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign, submit_campaign
+from llama_c4.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign
 from llama_c4.campaign.paths import DEFINITION_FILE, stage_folder
 from llama_c4.campaign.plans import read_candidates
 from llama_c4.campaign.race import format_race_forecast
@@ -21,6 +21,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.monitor import submit_and_wait
 from llama_c4.launch.stages import SUCCESSFUL_STATES, Cluster, Stage
 from llama_c4.launch.stored_jobs import store_code_digests
 from llama_c4.launch.sweeps.cost_forecast import (
@@ -51,7 +52,7 @@ def run_campaign(
     overrides: Sequence[str] = (),
     outputs: Path = OUTPUTS_DIR,
 ) -> int:
-    """Submit or resume a campaign. With a local launcher, wait until its jobs have ended.
+    """Submit or resume a campaign. With a local launcher or deferred jobs, wait until its jobs have ended.
 
     Args:
         file: A campaign file, or the name of a built-in campaign.
@@ -157,19 +158,17 @@ def _resolve_code_changes(campaign: Campaign, *, accept: bool) -> None:
 
 
 def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
-    """Submit the missing jobs and return the exit code. Wait for local jobs, unless the launcher detaches."""
-    num_new = submit_campaign(campaign, cluster)
+    """Submit the missing jobs and return the exit code. Wait for local and deferred jobs, unless detaching."""
     folder, stages = campaign.folder, build_stages(campaign.definition, on=campaign.on)
-    is_detached = any(stage.resources.detach for stage in stages)
-    if is_detached or not cluster.is_local:
-        cluster.detach(folder)
-        hint = f"check on them with `llama-c4 status {quote_path(folder)}`"
-        logger.info(f"{format_count(num_new, 'job')} submitted; they run without this process, so {hint}")
+    statuses = submit_and_wait(folder, stages, on=campaign.on, cluster=cluster, only_if_needed=True)
+    if not statuses:
+        logger.info(
+            f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
+        )
         return 0
-    cluster.wait(folder, stages)
     print(format_rankings(read_results(campaign)))
     logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
-    states = {status.state for status in cluster.read_statuses(folder, stages)}
+    states = {status.state for status in statuses}
     return EXIT_STOPPED if "stopped" in states else int(not states <= set(SUCCESSFUL_STATES))
 
 

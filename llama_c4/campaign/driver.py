@@ -1,6 +1,6 @@
-"""Set up a campaign's folder and submit its job graph. Running the same command again resumes the campaign.
+"""Set up a campaign's folder and build its job graph. Running the same command again resumes the campaign.
 
-All stages are submitted at once, so no driver process has to keep running on SLURM. Training job arrays alternate with
+All stages are submitted at once unless they exceed SLURM's submit limit. Training job arrays alternate with
 selection jobs, which promote the best hyperparameter configurations to the next stage. A selection job starts when the
 preceding runs have ended in any state, and the next array starts when the selection has succeeded. Each array has
 enough jobs for the maximum number of promoted configurations; unneeded jobs end as `skipped`. A race (a stage that adds
@@ -23,9 +23,8 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import list_recipe_differences, recipe_identity
 from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
 from llama_c4.config.yaml_io import write_tree
-from llama_c4.launch.manifest import count_submitted
 from llama_c4.launch.settings.resources import read_resources
-from llama_c4.launch.stages import TRAIN_CALL, Cluster, Stage
+from llama_c4.launch.stages import TRAIN_CALL, Stage
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
@@ -93,13 +92,6 @@ def set_up_campaign(
         else:
             _write_campaign(definition, candidates, folder, on=on)
     return open_campaign(folder)
-
-
-def submit_campaign(campaign: Campaign, cluster: Cluster) -> int:
-    """Submit the missing jobs and return their number. The jobs themselves skip runs that are already finished."""
-    num_before = count_submitted(campaign.folder)
-    cluster.submit(campaign.folder, build_stages(campaign.definition, on=campaign.on))
-    return count_submitted(campaign.folder) - num_before
 
 
 def build_stages(definition: CampaignDefinition, *, on: str) -> list[Stage]:

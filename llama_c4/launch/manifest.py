@@ -23,7 +23,7 @@ from llama_c4.launch.settings.schema import LaunchConfig, load_resources
 from llama_c4.launch.stages import Condition, Stage
 from llama_c4.runtime.atomic_io import append_json_line
 
-SubmissionStep = Literal["submitting", "submitted", "abandoned"]
+SubmissionStep = Literal["submitting", "submitted", "abandoned", "deferred"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +40,8 @@ class Submission:
         condition: The type of that dependency.
         slots: The submitted job indices; `slots[k]` is task k of the job array.
         code: SHA-256 of llama_c4's source code at submission.
-        step: Progress of the submission. An `abandoned` submission never became a job.
+        step: Progress of the submission. An `abandoned` submission never became a job. A `deferred` one stands
+            in for jobs that did not fit into the queue, until later submissions supersede it.
         slurm_cluster: The target cluster on a multi-cluster site; None means the submitting machine's cluster.
         job: The scheduler's job id, once submitted.
         cancelled: The indices of the jobs that the user cancelled.
@@ -122,7 +123,7 @@ def record_submitting(folder: Path, submission: Submission) -> None:
 
 
 def record_event(folder: Path, event: str, submission: Submission, **details: Any) -> None:
-    """Append an event: `submitted` (with `job`), `abandoned` (with `reason`) or `cancelled` (with `slots`)."""
+    """Append an event: `submitted` (with `job`), `abandoned` (with `reason`), `deferred`, `cancelled` (`slots`)."""
     append_json_line(
         folder / JOB_MANIFEST_FILE, {"event": event, "time": current_timestamp(), "name": submission.name, **details}
     )

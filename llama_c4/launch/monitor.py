@@ -1,4 +1,4 @@
-"""Submit stages (job arrays) and monitor them until they end. Shared by sweeps, analyses and evaluations."""
+"""Submit stages (job arrays) and monitor them until they end. Shared by every command that submits jobs."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from llama_c4.runtime.stop_signals import EXIT_STOPPED
 logger = get_logger(__name__)
 
 
-def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) -> list[SlotStatus]:
+def submit_and_wait(
+    folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster, only_if_needed: bool = False
+) -> list[SlotStatus]:
     """Submit stages and wait for them.
 
     Args:
         folder: The folder of the jobs' files.
         on: The launcher's name, for messages.
         cluster: The launcher.
+        only_if_needed: Wait only for jobs that need this process to start them: local and deferred jobs.
     Returns:
-        The final status of every job, or an empty list if the launcher setting `detach` is true and some jobs have not
-        ended.
+        The final status of every job, or an empty list if this process did not wait. With the launcher setting
+        `detach`, it does not wait unless all jobs have ended.
     Raises:
         TrainingError: The scheduler rejected a submission.
     """
@@ -33,21 +36,28 @@ def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: 
     cluster.submit(folder, stages)
     num_new, num_jobs = count_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
     command = f"llama-c4 jobs {quote_path(folder)}"
-    remark = "" if num_new == num_jobs else " (the others are pending, running or finished)"
+    statuses = cluster.read_statuses(folder, stages)
+    num_deferred = sum(status.state == "deferred" for status in statuses)
+    remark = "" if num_new + num_deferred == num_jobs else " (the others are pending, running or finished)"
     hint = f"list them with `{command}`, and add --cancel to cancel them"
     logger.info(f"{num_new} of {format_count(num_jobs, 'job')} submitted to {on}{remark}; {hint}")
-    statuses = cluster.read_statuses(folder, stages)
     if not cluster.is_local and (outdated := _list_outdated_settings(folder, stages, statuses)):
         hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
         logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
     all_ended = all(status.state in TERMINAL_STATES for status in statuses)
-    if not all_ended and any(stage.resources.detach for stage in stages):
+    is_detached = not all_ended and any(stage.resources.detach for stage in stages)
+    if num_deferred:
+        advice = "run the same command again after" if is_detached else "keep this command running while"
+        logger.warning(
+            f"the submit limit defers {format_count(num_deferred, 'job')}. To submit them, {advice} other jobs end."
+        )
+    if is_detached or (only_if_needed and not cluster.is_local and not num_deferred):
         cluster.detach(folder)
         return []
     try:
         cluster.wait(folder, stages, log_prefix=f"{on}: ")
     except KeyboardInterrupt:
-        logger.error(f"running jobs continue; run the same command to monitor them, or `{command} --cancel`")
+        logger.error(f"running jobs continue; run the same command to resume waiting, or `{command} --cancel`")
         raise
     return cluster.read_statuses(folder, stages)
 

@@ -26,10 +26,11 @@ Condition = Literal["ended", "succeeded"]
 """The dependency type: all jobs of the earlier stages have ended in any state, or all have succeeded."""
 
 SlotState = Literal[
-    "pending", "running", "succeeded", "failed", "diverged", "stopped", "cancelled", "skipped", "unknown"
+    "deferred", "pending", "running", "succeeded", "failed", "diverged", "stopped", "cancelled", "skipped", "unknown"
 ]
 """The state of a job.
 
+`deferred`: not submitted yet, because SLURM limits the number of jobs in its queue.
 `stopped`: preempted or interrupted, and waiting for its next attempt. `skipped`: not needed by the stage's plan.
 `unknown`: neither the job's status file nor the scheduler gives a result, which never counts as a failure.
 """
@@ -91,7 +92,8 @@ class Cluster(Protocol):
         """Submit the jobs that are not in the manifest yet. Repeated calls never queue a job twice.
 
         Failed and cancelled jobs are resubmitted, and so are the stages that they blocked. Jobs that succeeded, were
-        skipped or diverged are not resubmitted. In `stages`, each stage must come after its dependencies.
+        skipped or diverged are not resubmitted. In `stages`, each stage must come after its dependencies. Jobs
+        that exceed the scheduler's submit limit are recorded as deferred, and `wait` submits them.
 
         Raises:
             TrainingError: The scheduler rejected a submission. The earlier submissions are in the manifest.

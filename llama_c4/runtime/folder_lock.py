@@ -45,14 +45,14 @@ class FolderLock:
     orphaned child cannot keep the folder locked.
     """
 
-    def __init__(self, folder: Path, name: str = LOCK_FILE) -> None:
-        """Create the folder if necessary and acquire its lock.
+    def __init__(self, folder: Path, name: str = LOCK_FILE, *, wait_seconds: float = 0.0) -> None:
+        """Create the folder if necessary and acquire its lock, waiting `wait_seconds` for a holder to finish.
 
         Raises:
             FolderBusyError: Another process holds the lock.
             CheckpointError: The file system does not support locks, or the folder is not writable.
         """
-        self._descriptor = _acquire(folder / name)
+        self._descriptor = _acquire(folder / name, _TIMEOUT_SECONDS + wait_seconds)
         _write_holder(self._descriptor)
         reference = weakref.ref(self)
         os.register_at_fork(after_in_child=lambda: _release_in_child(reference))
@@ -70,8 +70,8 @@ class FolderLock:
             os.close(descriptor)
 
 
-def _acquire(path: Path) -> int:
-    deadline, retries = time.monotonic() + _TIMEOUT_SECONDS, 3
+def _acquire(path: Path, timeout_seconds: float) -> int:
+    deadline, retries = time.monotonic() + timeout_seconds, 3
     while True:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)  # the previous holder may have renamed the folder

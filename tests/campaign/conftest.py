@@ -12,7 +12,7 @@ from llama_c4.api.preparation import run_preparation
 from llama_c4.campaign import driver
 from llama_c4.campaign.candidates import compose_candidates
 from llama_c4.campaign.definition import find_definition, load_definition, parse_definition
-from llama_c4.campaign.driver import Campaign, build_stages, submit_campaign
+from llama_c4.campaign.driver import Campaign, build_stages
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
 from llama_c4.data.sources.sample_corpus import _find_speech_files, pack_paragraphs
@@ -75,7 +75,7 @@ def set_up(definition: CampaignDefinition, folder: Path, *, on: str) -> Campaign
 def run_through(definition: CampaignDefinition, folder: Path) -> Campaign:
     """Set up, submit and run a campaign in this process, as one command would."""
     campaign, cluster = set_up(definition, folder, on="debug"), DebugCluster()
-    submit_campaign(campaign, cluster)
+    cluster.submit(folder, build_stages(definition, on="debug"))
     cluster.wait(folder, build_stages(definition, on="debug"))
     return campaign
 

@@ -13,7 +13,7 @@ import pytest
 
 from llama_c4.campaign import candidates, commands
 from llama_c4.campaign.definition import parse_definition
-from llama_c4.campaign.driver import build_stages, open_campaign, submit_campaign
+from llama_c4.campaign.driver import build_stages, open_campaign
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.select import read_selection, select_slot
@@ -262,7 +262,7 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
     campaign, cluster = open_campaign(tmp_path / "c"), DebugCluster()
-    submit_campaign(campaign, cluster)
+    cluster.submit(campaign.folder, build_stages(campaign.definition, on=campaign.on))
     cluster.wait(campaign.folder, build_stages(campaign.definition, on="debug"))
     assert len(list((tmp_path / "c" / "runs").glob("*/*/result.json"))) == 12
     assert not list((tmp_path / "elsewhere").iterdir())

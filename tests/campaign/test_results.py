@@ -13,7 +13,7 @@ import pytest
 
 from llama_c4.campaign.commands import cancel, collect, resume, show_status
 from llama_c4.campaign.definition import parse_definition
-from llama_c4.campaign.driver import Campaign, submit_campaign
+from llama_c4.campaign.driver import Campaign, build_stages
 from llama_c4.campaign.html_report import render_overview, write_campaign_report
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.results import build_presets, compute_cost, read_results
@@ -96,7 +96,7 @@ def test_a_cancelled_campaign_can_be_resumed(
 ) -> None:
     pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
     campaign = set_up(definition, tmp_path / "c", on="debug")
-    submit_campaign(campaign, DebugCluster())
+    DebugCluster().submit(campaign.folder, build_stages(campaign.definition, on="debug"))
     cancel(campaign.folder)
     assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
     assert resume(campaign.folder) == 0

@@ -5,15 +5,21 @@ manifest (the submission log), submits a job array on hold, releases it, and wri
 process dies before the release, the held array never runs: the next command finds it by name, cancels it and submits it
 again. If the process dies after the release, the next command finds the array and records it as submitted. Every job is
 therefore queued exactly once.
+
+Jobs that exceed the site's submit limit, and the jobs of all later stages, are recorded in the manifest as deferred. A
+waiting command submits deferred jobs, and no others, as the queue drains. Submitting and cancelling share one lock.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
@@ -41,13 +47,21 @@ from llama_c4.launch.slurm.environment import read_target_cluster
 from llama_c4.launch.slurm.job_states import Observation, resolve_status
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
 from llama_c4.launch.stages import DONE_STATES, SUCCESSFUL_STATES, TERMINAL_STATES, SlotStatus, Stage, find_blocker
+from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
-from llama_c4.runtime.folder_lock import FolderLock
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked
+
+logger = get_logger(__name__)
 
 FIRST_POLL_SECONDS = 0.5  # the polling interval grows from this value to LAST_POLL_SECONDS
 LAST_POLL_SECONDS = 15.0
 ACCOUNTING_TIMEOUT_SECONDS = 60.0
 """Time to wait for the final state of a job that has left the queue. Accounting and shared file systems lag behind."""
+LOCK_TIMEOUT_SECONDS = 120.0
+TOP_UP_LOCK = "top-up.lock"
+"""A command holds this lock while it waits to submit deferred jobs, so that other commands can rely on them."""
+MAX_TOP_UP_ERRORS = 10  # in a row
+WARNING_INTERVAL_SECONDS = 600.0
 
 
 class SlurmCluster:
@@ -74,13 +88,20 @@ class SlurmCluster:
         for stage in stages:
             make_folders(folder, stage.name)
             make_submitit_folder(folder, stage.resources)
-        with FolderLock(jobs_folder(folder)):
-            _reconcile(folder)
-            code_hash = compute_source_sha256()
+        with _lock_and_reconcile(folder):
+            code_hash, is_deferring = compute_source_sha256(), False
             earlier_names = {submission.name for submission in read_manifest(folder)}
             try:
                 for stage in stages:
-                    _submit_stage(folder, stage, stages, code_hash)
+                    observations = _observe(folder, stages, require_squeue=True)
+                    slots = [] if _is_blocked(stage, observations) else _list_unsubmitted(observations, stage)
+                    if slots and not is_deferring:
+                        slots = _submit_stage(folder, stage, slots, observations, code_hash)
+                    if slots:
+                        deferral = create_submission(folder, stage, slots, cluster="slurm", source_hash=code_hash)
+                        record_submitting(folder, deferral)
+                        record_event(folder, "deferred", deferral)
+                        is_deferring = True
             except SchedulerError as error:
                 new_submissions = [
                     s for s in read_manifest(folder) if s.name not in earlier_names and s.step == "submitted"
@@ -93,63 +114,130 @@ class SlurmCluster:
 
     def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
         """Read the status of every job. The jobs of a stage that can never start are reported as cancelled."""
-        return [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
+        statuses = [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
+        has_top_up = is_locked(jobs_folder(folder) / TOP_UP_LOCK)
+        reason = (
+            f"over the submit limit; {'a waiting command will' if has_top_up else 'repeat the command to'} submit it"
+        )
+        return [dataclasses.replace(s, reason=reason) if s.state == "deferred" else s for s in statuses]
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
-        """Return the queued and running slots (none without SLURM). Raises SchedulerError if squeue fails."""
+        """Return the slots that are queued, running, or deferred by a command that still waits (none without SLURM).
+
+        Raises:
+            SchedulerError: squeue did not respond.
+        """
         observations = [] if _check_commands() else _observe(folder, [stage], require_squeue=True)
-        return {
-            observation.status.slot
-            for observation in observations
-            if observation.is_live and observation.status.state not in DONE_STATES  # live: queued or running
-        }
+        deferred = _list_deferred(observations, stage) if is_locked(jobs_folder(folder) / TOP_UP_LOCK) else []
+        return {*deferred, *(o.status.slot for o in observations if o.is_live and o.status.state not in DONE_STATES)}
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
-        _reconcile(folder)
-        submissions = read_manifest(folder)
-        live_slots: dict[str, list[int]] = {}
-        for observation in _observe(folder, stages):
-            if observation.is_live is not False and observation.status.state not in TERMINAL_STATES:
-                submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
-                assert submission is not None
-                live_slots.setdefault(submission.name, []).append(observation.status.slot)
-        for submission in submissions:
-            slots = live_slots.get(submission.name, [])
-            is_whole_array = set(slots) == set(submission.slots)
-            jobs = [submission.job] if is_whole_array else [submission.format_job_id(slot) for slot in slots]
-            scheduler.cancel([job for job in jobs if job is not None], submission.slurm_cluster)
-            if slots:
-                record_event(folder, "cancelled", submission, slots=list(slots))
+        with _lock_and_reconcile(folder):
+            unfinished = [
+                o.status
+                for o in _observe(folder, stages)
+                if o.status.state == "deferred" or (o.is_live is not False and o.status.state not in TERMINAL_STATES)
+            ]
+            # Go backwards, because cancelling a job starts the jobs that wait for it to end.
+            for submission, slots, jobs in reversed(_group_by_submission(unfinished, read_manifest(folder))):
+                scheduler.cancel(jobs, submission.slurm_cluster)
+                record_event(folder, "cancelled", submission, slots=slots)
 
     def detach(self, folder: Path) -> None:
         """Do nothing: SLURM jobs do not depend on this process."""
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
-        """Poll the jobs with exponential backoff until all have ended.
+        """Poll the jobs with exponential backoff until all have ended, and submit the deferred jobs as they fit.
 
         If a job has left the queue without a final state, stop waiting for it after the accounting timeout.
+
+        Raises:
+            SchedulerError: Submitting deferred jobs failed `MAX_TOP_UP_ERRORS` times in a row.
         """
         status_logger, poll_seconds = StatusLogger(log_prefix), FIRST_POLL_SECONDS
         left_queue_at: dict[tuple[str, int], float] = {}
-        while True:
-            now = time.monotonic()
-            observations = _cancel_blocked(_observe(folder, stages), stages)
-            status_logger.update([observation.status for observation in observations])
-            unfinished = [
-                observation for observation in observations if observation.status.state not in TERMINAL_STATES
-            ]
-            left_queue = [
-                (observation.status.stage, observation.status.slot)
-                for observation in unfinished
-                if observation.is_live is False
-            ]
-            left_queue_at = {key: left_queue_at.get(key, now) for key in left_queue}
-            if len(left_queue) == len(unfinished) and all(
-                now - left_queue_at[key] >= self._accounting_timeout for key in left_queue
-            ):
-                return
-            time.sleep(poll_seconds)
-            poll_seconds = min(LAST_POLL_SECONDS, poll_seconds * 1.2)
+        with closing(_TopUp(folder, stages)) as top_up:
+            while True:
+                now = time.monotonic()
+                observations = _cancel_blocked(_observe(folder, stages), stages)
+                status_logger.update([observation.status for observation in observations])
+                unfinished = [o for o in observations if o.status.state not in TERMINAL_STATES]
+                left_queue = [(o.status.stage, o.status.slot) for o in unfinished if o.is_live is False]
+                left_queue_at = {key: left_queue_at.get(key, now) for key in left_queue}
+                is_overdue = all(now - left_queue_at[key] >= self._accounting_timeout for key in left_queue)
+                if not top_up.advance(unfinished) and len(left_queue) == len(unfinished) and is_overdue:
+                    return
+                time.sleep(poll_seconds)
+                poll_seconds = min(LAST_POLL_SECONDS, poll_seconds * 1.2)
+
+
+class _TopUp:
+    """Submits the deferred jobs of a folder while a command waits."""
+
+    def __init__(self, folder: Path, stages: Sequence[Stage]) -> None:
+        self._folder, self._stages = folder, stages
+        self._lock: FolderLock | None = None
+        self._num_errors, self._warned_at = 0, -math.inf
+
+    def close(self) -> None:
+        if self._lock is not None:
+            self._lock.release()
+
+    def advance(self, unfinished: Sequence[Observation]) -> bool:
+        """Submit the deferred jobs that fit now. Return False if none is left, or if none can ever be submitted."""
+        if not self._num_errors and all(o.status.state != "deferred" for o in unfinished):
+            return False
+        if any(o.is_live is None for o in unfinished):  # squeue did not respond
+            return True
+        with suppress(FolderBusyError):  # another command waits too
+            self._lock = self._lock or FolderLock(jobs_folder(self._folder), TOP_UP_LOCK)
+        try:
+            with _lock_and_reconcile(self._folder):
+                can_progress = self._submit_in_order()
+        except (SchedulerError, FolderBusyError) as error:
+            self._num_errors += 1
+            if self._num_errors >= MAX_TOP_UP_ERRORS:
+                raise
+            logger.warning(f"will retry submitting the deferred jobs: {error}")
+            return True
+        self._num_errors = 0
+        return can_progress
+
+    def _submit_in_order(self) -> bool:
+        observations = _observe(self._folder, self._stages, require_squeue=True)
+        for stage in self._stages:
+            if not (slots := _list_deferred(observations, stage)) or _is_blocked(stage, observations):
+                continue
+            ended = [o.status.state for o in observations if o.status.stage in stage.after and not o.is_live]
+            if stage.condition == "succeeded" and not set(ended) <= set(SUCCESSFUL_STATES):
+                return False  # a dependency has left the queue, but its outcome is unknown
+            deferral = find_latest_submission(read_manifest(self._folder), stage.name, slots[0])
+            assert deferral is not None
+            remaining = _submit_stage(self._folder, deferral.as_stage, slots, observations, deferral.code)
+            if remaining == slots and not any(o.is_live for o in observations):
+                self._warn_about_full_queue(deferral.as_stage)
+            if remaining:
+                break
+            observations = _observe(self._folder, self._stages, require_squeue=True)
+        return True
+
+    def _warn_about_full_queue(self, stage: Stage) -> None:
+        if time.monotonic() - self._warned_at < WARNING_INTERVAL_SECONDS:
+            return
+        if code := limits.find_submit_limit(stage.resources, read_target_cluster(os.environ)):
+            self._warned_at = time.monotonic()
+            logger.warning(
+                f"sbatch accepts no job ({code}); waiting for your or your group's other jobs to end. If `squeue` "
+                "lists none, the limit is 0: press Ctrl-C and choose another account, qos or partition."
+            )
+
+
+@contextmanager
+def _lock_and_reconcile(folder: Path) -> Iterator[None]:
+    """Wait until no other command submits or cancels the folder's jobs, and resolve interrupted submissions."""
+    with FolderLock(jobs_folder(folder), wait_seconds=LOCK_TIMEOUT_SECONDS):
+        _reconcile(folder)
+        yield
 
 
 def _check_commands() -> list[str]:
@@ -174,41 +262,72 @@ def _cancel_blocked(observations: Sequence[Observation], stages: Sequence[Stage]
     return [cancel_if_blocked(observation) for observation in observations]
 
 
-def _submit_stage(folder: Path, stage: Stage, stages: Sequence[Stage], code_hash: str) -> None:
-    observations = _observe(folder, stages, require_squeue=True)
-    slots_to_submit = _list_unsubmitted(observations, stage)
-    if not slots_to_submit or find_blocker(stage, [_assume_pending(observation) for observation in observations]):
-        return
+def _is_blocked(stage: Stage, observations: Sequence[Observation]) -> bool:
+    """Check whether a failed dependency blocks a stage. A queued job may still succeed, whatever it has recorded."""
+    return bool(find_blocker(stage, [observation.status for observation in observations if not observation.is_live]))
+
+
+def _submit_stage(
+    folder: Path, stage: Stage, slots: Sequence[int], observations: Sequence[Observation], code_hash: str
+) -> list[int]:
+    """Submit as many of these jobs of a stage as the submit limit admits, and return the others."""
     submissions = read_manifest(folder)
     cluster = _choose_cluster(stage, observations, submissions)
     max_array_size = stage.resources.max_array_size or scheduler.query_max_array_size(cluster)
     dependencies = build_dependency(stage, observations, submissions)
     predecessors = read_predecessors(folder, stage.name)
-    earlier_wave: list[str] = []
+    active = _find_active_jobs([predecessors[slot] for slot in slots if slot in predecessors], stage.name)
+    # A job cannot depend on a job that another sweep has deferred, so it is deferred too.
+    unqueued = {job for job, earlier in active.items() if earlier.job is None and job.folder != folder.resolve()}
+    ready = []
+    for slot in chain.from_iterable(split_into_waves(folder, slots, predecessors)):
+        if predecessors.get(slot) in unqueued:
+            unqueued.add(JobRef(folder.resolve(), slot))
+        else:
+            ready.append(slot)
+    # SLURM throttles each array separately, so a top-up must keep all queued jobs together within `parallel`.
+    num_live = sum(bool(o.is_live) for o in observations if o.status.stage == stage.name)
+    if stage.resources.parallel and num_live and _list_deferred(observations, stage):
+        ready = ready[: max(0, stage.resources.parallel - num_live)]
+    size = min(len(ready), max_array_size)
+    if size and (num_admitted := limits.count_admitted(stage.resources, cluster, size)) < size:
+        ready = ready[:num_admitted]
+    remaining, earlier_wave = set(slots), list[str]()
     # An array task cannot have a dependency of its own, so each wave of jobs waits for whole arrays. The limit on
     # concurrent jobs also applies per array, so the waves of a throttled stage run one after another.
-    is_throttled = len(slots_to_submit) > (stage.resources.parallel or len(slots_to_submit))
-    for wave in split_into_waves(folder, slots_to_submit, predecessors, separate_last=not is_throttled):
-        awaited = [predecessors[slot] for slot in wave if slot in predecessors]
-        arrays = sorted({*earlier_wave, *_find_live_arrays(awaited, stage.name, cluster)})
+    is_throttled = len(ready) > (stage.resources.parallel or len(ready))
+    for wave in split_into_waves(folder, ready, predecessors, separate_last=not is_throttled):
+        awaited = _find_active_jobs([predecessors[slot] for slot in wave if slot in predecessors], stage.name).values()
+        arrays = sorted({*earlier_wave, *(s.job for s in awaited if s.job and s.slurm_cluster == cluster)})
         job_ids: list[str] = []
-        for slots, parallel, predecessor in split_into_arrays(wave, max_array_size, stage.resources.parallel):
+        for array, parallel, predecessor in split_into_arrays(wave, max_array_size, stage.resources.parallel):
             after = [*arrays, *([] if predecessor is None else [job_ids[predecessor]])]
             conditions = [*dependencies, *([f"afterany:{':'.join(after)}"] if after else [])]
-            job_ids.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
+            job, count = _submit_array(folder, stage, array, parallel, ",".join(conditions) or None, code_hash, cluster)
+            remaining -= set(array[:count])
+            if count < len(array):
+                return sorted(remaining)
+            job_ids.append(job)
         earlier_wave = job_ids if is_throttled else []
+    return sorted(remaining)
 
 
-def _find_live_arrays(jobs: Sequence[JobRef], stage_name: str, cluster: str | None) -> Iterator[str]:
-    """Yield the array ids of the jobs that are queued or running on this SLURM cluster."""
+def _find_active_jobs(jobs: Sequence[JobRef], stage_name: str) -> dict[JobRef, Submission]:
+    """Map those jobs that `SlurmCluster.find_active` lists to their latest submissions."""
+    active = {}
     for folder in {job.folder for job in jobs}:
         if (stage := find_last_stage(folder, stage_name)) is None:
             continue
+        slots = SlurmCluster().find_active(folder, stage) & {job.slot for job in jobs if job.folder == folder}
         submissions = read_manifest(folder)
-        for slot in SlurmCluster().find_active(folder, stage) & {job.slot for job in jobs if job.folder == folder}:
-            submission = find_latest_submission(submissions, stage_name, slot)
-            if submission is not None and submission.job is not None and submission.slurm_cluster == cluster:
-                yield submission.job
+        for slot in slots:
+            if (submission := find_latest_submission(submissions, stage_name, slot)) is not None:
+                active[JobRef(folder, slot)] = submission
+    return active
+
+
+def _list_deferred(observations: Sequence[Observation], stage: Stage) -> list[int]:
+    return [o.status.slot for o in observations if (o.status.stage, o.status.state) == (stage.name, "deferred")]
 
 
 def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list[int]:
@@ -269,34 +388,28 @@ def split_into_arrays(
 def build_dependency(stage: Stage, observations: Sequence[Observation], submissions: Sequence[Submission]) -> list[str]:
     """Build sbatch's `--dependency` on the jobs of earlier stages that are still in the queue.
 
-    Jobs that have ended are left out, because the caller has already checked them. If part of an array has ended or was
-    resubmitted, its remaining tasks are listed individually.
+    Jobs that have ended are left out, because the caller has already checked them.
     """
     dependency_type = "afterok" if stage.condition == "succeeded" else "afterany"
-    live_slots: dict[str, list[int]] = {}
-    for observation in observations:
-        if observation.status.stage in stage.after and observation.is_live:
-            submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
-            assert submission is not None
-            live_slots.setdefault(submission.name, []).append(observation.status.slot)
-    job_ids: list[str] = []
-    for submission in submissions:
-        slots = live_slots.get(submission.name, [])
-        if set(slots) == set(submission.slots) and submission.job is not None:
-            job_ids.append(submission.job)
-        else:
-            job_ids += [job for slot in slots if (job := submission.format_job_id(slot)) is not None]
+    live = [o.status for o in observations if o.status.stage in stage.after and o.is_live]
+    job_ids = [job for _, _, jobs in _group_by_submission(live, submissions) for job in jobs]
     return [f"{dependency_type}:{':'.join(job_ids)}"] if job_ids else []
 
 
-def _assume_pending(observation: Observation) -> SlotStatus:
-    """Treat a queued job as pending: it may still succeed, whatever an earlier attempt recorded."""
-    if observation.is_live and observation.status.state not in SUCCESSFUL_STATES:
-        return dataclasses.replace(observation.status, state="pending")
-    return observation.status
+def _group_by_submission(
+    statuses: Iterable[SlotStatus], submissions: Sequence[Submission]
+) -> list[tuple[Submission, list[int], list[str]]]:
+    """Group jobs by their latest submission, and list each group's slots and job ids. A whole array has one id."""
+    latest = [(find_latest_submission(submissions, status.stage, status.slot), status.slot) for status in statuses]
+    groups = []
+    for submission in submissions:
+        if slots := [slot for candidate, slot in latest if candidate is submission]:
+            jobs = [submission.job] if set(slots) == set(submission.slots) else map(submission.format_job_id, slots)
+            groups.append((submission, slots, [job for job in jobs if job is not None]))
+    return groups
 
 
-def _submit(
+def _submit_array(
     folder: Path,
     stage: Stage,
     slots: Sequence[int],
@@ -304,30 +417,28 @@ def _submit(
     dependency: str | None,
     code_hash: str,
     cluster: str | None,
-) -> str:
-    """Submit one job array, record it in the manifest and return its job id."""
+) -> tuple[str, int]:
+    """Submit one job array and record it in the manifest. While it exceeds a submit limit, drop its second half.
+
+    Returns:
+        The array's job id and its number of tasks, or ("", 0) if not even one task fits.
+    """
     from llama_c4.launch.slurm.submitit_adapter import submit_held
 
+    if not slots:
+        return "", 0
     submission = create_submission(folder, stage, slots, cluster="slurm", source_hash=code_hash, slurm_cluster=cluster)
     record_submitting(folder, submission)
     try:
-        job = submit_held(
-            folder,
-            stage.name,
-            stage.call,
-            slots,
-            resources=stage.resources,
-            name=submission.name,
-            parallel=parallel,
-            dependency=dependency,
-            cluster=cluster,
-        )
+        job = submit_held(folder, submission, parallel=parallel, dependency=dependency)
     except SchedulerError as error:
         _reconcile_submission(folder, submission, _query_queue([submission]), reason=str(error))
-        raise
+        if not limits.parse_submit_limit(error.reason):
+            raise
+        return _submit_array(folder, stage, slots[: len(slots) // 2], parallel, dependency, code_hash, cluster)
     scheduler.release(job, cluster)
     record_event(folder, "submitted", submission, job=job)
-    return job
+    return job, len(slots)
 
 
 def _reconcile(folder: Path) -> None:

@@ -48,7 +48,11 @@ def resolve_status(
     """
     num_attempts = 0 if record is None else record.starts
     if submission is None or submission.job is None:
-        return Observation(SlotStatus(stage=stage, slot=slot, state="pending", starts=num_attempts), is_live=False)
+        state: SlotState = "pending"
+        if submission is not None and submission.step == "deferred":
+            state = "cancelled" if slot in submission.cancelled else "deferred"
+        reason = "cancelled" if state == "cancelled" else ""
+        return Observation(SlotStatus(stage=stage, slot=slot, state=state, starts=num_attempts, reason=reason), False)
     job = submission.format_job_id(slot) or ""
     current_record = record if record is not None and record.submission == submission.name else None
     row = None if queue is None else queue.get(job)

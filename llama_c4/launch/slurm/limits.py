@@ -1,10 +1,11 @@
-"""Check before submission whether SLURM would reject a job or keep it pending forever."""
+"""Check before submission whether SLURM would reject a job or keep it pending forever, and how many jobs fit."""
 
 from __future__ import annotations
 
 import math
 import os
 import re
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 
 from llama_c4.config.formatting import format_count
@@ -31,6 +32,9 @@ TRANSIENT_ERRORS = (
 
 Any other error also makes the real sbatch fail.
 """
+USER_SUBMIT_LIMITS = ("QOSMaxSubmitJobPerUserLimit", "AssocMaxSubmitJobLimit")
+SUBMIT_LIMITS = (*USER_SUBMIT_LIMITS, "MaxSubmitJobsPerAccount", "QOSGrpSubmitJobsLimit", "AssocGrpSubmitJobsLimit")
+"""SLURM's reason codes for too many pending and running jobs, of one user or of a group. Each array task counts."""
 
 NODE_REQUIREMENTS = (
     "cpus",
@@ -71,6 +75,29 @@ def check_stages(stages: Sequence[Stage]) -> list[str]:
     ]
 
 
+def parse_submit_limit(rejection: str) -> str:
+    """Return the reason code of the submit limit in sbatch's error output, or "" if it names none."""
+    return next((code for code in SUBMIT_LIMITS if code in rejection), "")
+
+
+def find_submit_limit(resources: LaunchConfig, cluster: str | None, num_jobs: int = 1) -> str:
+    """Return the reason code of the submit limit that an array of `num_jobs` tasks would exceed right now, or ""."""
+    environ = build_sbatch_environment(os.environ, resources, cluster)
+    arguments = [*build_arguments(add_cpu_share(resources, environ, cluster)), f"--array=0-{num_jobs - 1}"]
+    return parse_submit_limit(scheduler.check_submission(arguments, environ))
+
+
+def count_admitted(resources: LaunchConfig, cluster: str | None, num_jobs: int) -> int:
+    """Find how many of `num_jobs` array tasks the submit limits admit right now, by bisection."""
+
+    def is_rejected(count: int) -> bool:
+        return bool(find_submit_limit(resources, cluster, count))
+
+    if not is_rejected(num_jobs):
+        return num_jobs
+    return 0 if is_rejected(1) else 1 + bisect_left(range(2, num_jobs), True, key=is_rejected)
+
+
 def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]:
     cluster = read_target_cluster(os.environ)
     environ = build_sbatch_environment(os.environ, resources, cluster)
@@ -78,7 +105,16 @@ def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]
     nodes = [(node, row) for row in partitions for node in scheduler.query_nodes(row.get("Nodes", ""), cluster)]
     requested = add_cpu_share(resources, environ, cluster)
     rejection = scheduler.check_submission(build_arguments(requested), environ)
-    if rejection:
+    if code := parse_submit_limit(rejection):
+        # Test again after squeue, because the user's last job may have ended in between.
+        if (
+            code in USER_SUBMIT_LIMITS
+            and not scheduler.has_queued_jobs(cluster)
+            and find_submit_limit(resources, cluster)
+        ):
+            hint = f"Choose another {LAUNCHER_PREFIX}account, qos or partition"
+            yield f"sbatch accepts no job ({code}) although you have none in the queue, so the limit is 0. {hint}."
+    elif rejection:
         is_node_error = any(message in rejection for message in TRANSIENT_ERRORS)
         fitting = {node["NodeName"] for node, row in nodes if is_node_error and _fits_on_node(node, row, requested)}
         if len(fitting) < (requested.nodes or 1):

@@ -21,6 +21,7 @@ MAX_ATTEMPTS = 3  # for `release` and `cancel`; the other commands are not retri
 PAUSE_SECONDS = 1.0
 DEFAULT_MAX_ARRAY_SIZE = 1001
 """SLURM's default for MaxArraySize."""
+NAMES_PER_QUERY = 500  # Linux limits one argument to 128 KiB
 
 PENDING_STATES = (
     "PENDING",
@@ -70,13 +71,20 @@ def query_queue(names: Collection[str], cluster: str | None = None) -> list[Queu
     Raises:
         SchedulerError: squeue did not respond.
     """
-    if not names:
-        return []
     # --all includes hidden partitions, but also the REVOKED jobs that moved to another cluster.
-    options = ("--noheader", "--array", "--all", "--states=all", "--format=%i|%T|%r|%j")
-    text = _run_command("squeue", *options, f"--name={','.join(sorted(names))}", cluster=cluster)
+    options, ordered = ("--noheader", "--array", "--all", "--states=all", "--format=%i|%T|%r|%j"), sorted(names)
+    text = "".join(
+        _run_command("squeue", *options, f"--name={','.join(ordered[i : i + NAMES_PER_QUERY])}", cluster=cluster)
+        for i in range(0, len(ordered), NAMES_PER_QUERY)
+    )
     rows = [line.strip().split("|", 3) for line in text.splitlines()]
     return [QueueEntry(*row) for row in rows if len(row) == 4 and row[3] in names and row[1] != "REVOKED"]
+
+
+def has_queued_jobs(cluster: str | None = None) -> bool:
+    """Check whether this user has any job in the queue. Raises SchedulerError."""
+    text = _run_command("squeue", "--noheader", "--all", "--me", "--format=%i", cluster=cluster)
+    return re.search(r"^\s*\d", text, re.MULTILINE) is not None
 
 
 def query_accounting(jobs: Collection[str], cluster: str | None = None) -> dict[str, str]:

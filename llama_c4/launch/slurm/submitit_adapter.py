@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import submitit
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import ANY_ARCHITECTURE
 from llama_c4.launch.entry import slurm_job
+from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import locate_submitit_folder
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm.cpu_share import add_cpu_share
@@ -33,37 +33,22 @@ There is nothing to save before that, and a job killed by the signal would count
 """
 
 
-def submit_held(
-    folder: Path,
-    stage: str,
-    entry_point: str,
-    job_indices: Sequence[int],
-    *,
-    resources: LaunchConfig,
-    name: str,
-    parallel: int | None,
-    dependency: str | None,
-    cluster: str | None,
-) -> str:
+def submit_held(folder: Path, submission: Submission, *, parallel: int | None, dependency: str | None) -> str:
     """Submit a job array on hold, so that it does not start until it is released.
 
     Args:
         folder: The folder of the jobs' files.
-        stage: The name under which the jobs' plan, status files and logs are stored.
-        entry_point: The function that the jobs run, as `module:function`.
-        job_indices: The jobs' indices within `stage`, one per array task.
-        name: The unique SLURM job name.
         parallel: Maximum number of concurrent tasks; None means no limit.
         dependency: The value of sbatch's `--dependency`.
-        cluster: The target cluster on a multi-cluster site; None means this machine's.
     Returns:
         The array's job id.
     Raises:
         SchedulerError: sbatch rejected the job.
         ConfigError: SLURM is not installed on this machine.
     """
-    environ = build_sbatch_environment(os.environ, resources, cluster)
-    resources = add_cpu_share(resources, environ, cluster)
+    name, cluster, num_jobs = submission.name, submission.slurm_cluster, len(submission.slots)
+    environ = build_sbatch_environment(os.environ, submission.resources, cluster)
+    resources = add_cpu_share(submission.resources, environ, cluster)
     python = f"{IGNORE_USR2} {resources.python or shlex.quote(sys.executable)}"
     if not resources.use_srun:
         python = f"exec {python}"  # replaces the batch shell, which is the only process that gets the signal
@@ -74,21 +59,16 @@ def submit_held(
             "srun: command not found, so this machine is not part of a SLURM cluster. Use the local launcher."
         ) from error
     executor.update_parameters(
-        **_build_parameters(resources, len(job_indices), name=name, parallel=parallel, dependency=dependency)
+        **_build_parameters(resources, num_jobs, name=name, parallel=parallel, dependency=dependency)
     )
-    job_folder = str(folder.resolve())
+    shared_arguments = (submission.call, str(folder.resolve()), submission.stage)
     try:
         # submitit has no parameter for the environment of sbatch.
         with override_environment(dict.fromkeys(os.environ) | environ):
-            jobs = executor.map_array(
-                slurm_job,
-                [entry_point] * len(job_indices),
-                [job_folder] * len(job_indices),
-                [stage] * len(job_indices),
-                list(job_indices),
-            )
+            jobs = executor.map_array(slurm_job, *([value] * num_jobs for value in shared_arguments), submission.slots)
     except (submitit.core.utils.FailedJobError, submitit.core.utils.FailedSubmissionError) as error:
-        raise SchedulerError(f"sbatch rejected {name}: {' '.join(str(error).split())}") from error
+        reason = " ".join(str(error).split())
+        raise SchedulerError(f"sbatch rejected {name}: {reason}", reason=reason) from error
     return str(jobs[0].job_id).split("_")[0]
 
 

@@ -154,7 +154,7 @@ def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
                 # Accounting lags behind the queue, so wait a limited time for unknown states to resolve.
                 is_overdue = time.monotonic() - last_active_time > slurm.ACCOUNTING_TIMEOUT_SECONDS
                 if is_overdue or all(status.state != "unknown" for status in statuses):
-                    # A local job stays pending forever if the process that would start it has died.
-                    return [replace(s, state="stopped") if s.state == "pending" else s for s in statuses]
+                    # A local or deferred job waits forever if the process that would start it has died.
+                    return [replace(s, state="stopped") if s.state in ("pending", "deferred") else s for s in statuses]
         time.sleep(poll_seconds)
         poll_seconds = min(slurm.LAST_POLL_SECONDS, poll_seconds * 1.2)

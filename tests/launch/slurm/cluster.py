@@ -171,6 +171,22 @@ class TestCluster:
         finally:
             self.change("delete", "reservation=maintenance")
 
+    @contextlib.contextmanager
+    def limited(self, num_jobs: int, limit: str = "MaxSubmitJobsPerUser", owner: str = "qos normal") -> Iterator[None]:
+        """Set a submit limit of a QOS or association, and wait until the controller enforces it."""
+
+        def modify(value: int) -> None:
+            process = self.run("sacctmgr", "--immediate", "modify", *owner.split(), "set", f"{limit}={value}")
+            assert process.returncode == 0, process.stderr
+            test = ("sbatch", "--test-only", f"--array=0-{num_jobs}", "--wrap=true")
+            assert poll(60, lambda: (self.run(*test).returncode == 0) == (value < 0))
+
+        modify(num_jobs)
+        try:
+            yield
+        finally:
+            modify(-1)
+
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _jobs(self, *nodes: str) -> list[str]:

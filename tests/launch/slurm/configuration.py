@@ -79,6 +79,7 @@ AccountingStorageHost=127.0.0.1
 AccountingStoragePort={dbd_port}
 AccountingStoragePass={folder}/run/munge.sock
 AccountingStorageTRES=gres/gpu
+AccountingStorageEnforce=limits
 """
 SLURMDBD_CONF = """\
 AuthType=auth/munge
