@@ -7,8 +7,10 @@ import random
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.scaling.observations import Observation, select_settings
 from llama_c4.studies.scaling.prediction import Prediction, score
+from llama_c4.studies.study import Study
 from tests.studies.fake_studies import write_study
 
 HEADER = "recipe,parameters,tokens,loss"
@@ -171,6 +173,13 @@ def test_a_name_that_occurs_at_several_sizes_is_a_recipe(scaling, column):
 
 def test_a_missing_size_column_names_its_option(scaling):
     assert "--tokens-column" in scaling(ROWS, header="recipe,parameters,length,loss", code=2)
+
+
+@pytest.mark.parametrize("cell", ["", "NaN"])
+def test_a_row_without_a_learning_rate_is_named(cell, tmp_path):
+    (tmp_path / "t.csv").write_text(f"{HEADER},lr\n{ROWS[0]},0.1\n{ROWS[1]},{cell}\n")
+    study = Study.from_table(tmp_path / "t.csv", TableOptions(has_sizes=True))
+    assert [recipe.size.get("lr") for recipe in study.recipes] == [0.1, None] and "line 3" in study.notes[0]
 
 
 def test_a_table_of_means_gives_its_sd(scaling):

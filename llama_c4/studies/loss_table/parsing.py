@@ -23,7 +23,7 @@ _ALIGNED_DELIMITER = "  "
 _DELIMITERS = ("\t", ";", ",", "|", _ALIGNED_DELIMITER)
 _HEADER_SEARCH_LINES = 50
 _MAX_LINE_CHARS = 1 << 22
-_TO_ASCII = {0x2212: "-"} | {ord(char) + 0xFEE0: char for char in "0123456789.,+-="}  # minus sign, full-width forms
+_TO_ASCII = {0x2212: "-"} | {code + 0xFEE0: chr(code) for code in range(0x21, 0x7F)}  # minus sign, full-width forms
 _INVISIBLE_CHARS = re.compile("\x1b\\[[0-9;]*m|[\u00ad\u200b\u200e\u200f\u2060\ufeff\x1a]")
 
 

@@ -56,6 +56,8 @@ def read_table(path: Path, options: TableOptions) -> tuple[list[Recipe], bool, l
         _check_one_corpus(path, rows, columns)
     has_decimal_comma = any("," in row.cells[columns.loss] for row in rows)
     sizes = [_read_size(row, columns, f"{path}, line {row.line}", has_decimal_comma) for row in rows]
+    if "lr" in columns.size and (missing := [row for row, size in zip(rows, sizes, strict=True) if "lr" not in size]):
+        warnings.append(f"no learning rate, so not used to fit the best rate: {list_rows(missing, columns)}")
     identities, grouping_warnings = identify_runs(path, rows, columns, options, sizes)
 
     recipes: dict[str, Recipe] = {}
@@ -89,7 +91,7 @@ def _read_size(row: Row, columns: Columns, location: str, has_decimal_comma: boo
     size = {}
     for role, index in columns.size.items():
         text = row.cells[index]
-        if role == "lr" and text.lower() in EMPTY_CELLS:
+        if role == "lr" and text.lower() in (*EMPTY_CELLS, "nan"):
             continue
         number = parse_positive(normalize_number(text, has_decimal_comma))
         if number is None or (role != "lr" and (number < 1 or (number < 1000 and not number.is_integer()))):

@@ -130,9 +130,11 @@ def identify_runs(
         recipes = _drop_size_settings(recipes, scales)
     by_case = defaultdict(list)
     for recipe in dict.fromkeys(recipes):
-        by_case[recipe.casefold()].append(repr(recipe))
+        by_case[re.sub(r"[.,;](?= |$)", "", recipe.casefold())].append(repr(recipe))
     if similar := [" and ".join(group) for group in by_case.values() if len(group) > 1]:
-        warnings.append(f"recipes that differ only in case are kept separate: {'; '.join(similar)}")
+        warnings.append(
+            f"recipes that differ only in case or final punctuation are kept separate: {'; '.join(similar)}"
+        )
     return list(zip(recipes, variants, seeds, strict=True)), warnings
 
 

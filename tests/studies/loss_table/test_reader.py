@@ -302,3 +302,8 @@ def test_native_tables_keep_data_seeds_and_reject_mixed_corpora(read, tmp_path, 
     write_study(tmp_path / "b/runs", {(("data.name", name),): {1: 3.0} for name in ("c4", "markov")})
     with pytest.raises(DataError, match="markov"):
         read(write(tmp_path / "b/runs"))
+
+
+def test_full_width_letters_are_unified_and_a_stray_period_is_named(read):
+    assert losses(read(PLAIN.replace("a,2", "\uff41,2"))) == EXPECTED
+    assert "'a' and 'a.'" in read(PLAIN.replace("a,2", "a.,2")).notes[0]
