@@ -28,15 +28,15 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, format_duration, quote_path
 from llama_c4.metrics import formatting
 from llama_c4.report.html import write_page
-from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
 from llama_c4.report.predictions import render_predictions, score_records
-from llama_c4.report.run_details import render_metric_card, render_scrolling_table
+from llama_c4.report.run_details import render_metric_card
+from llama_c4.report.seed_table import RANKING_COLUMNS, format_ranking_cells
 from llama_c4.report.study_summary import build_studies, render_study_section
 from llama_c4.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import CAPTION, format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.ranking import CAPTION
 from llama_c4.studies.run_table import sort_by_rank
-from llama_c4.studies.study import RankingEntry
 
 LR = "optim.lr"
 LOSS_EXPLANATION = (
@@ -143,28 +143,23 @@ def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> 
 def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:
     """Render the ranking table, with tie-breaks and the reasons why configurations are unranked."""
     keys = list(stage.ranking[0].recipe)
-    headings = [element("th.number", "rank"), *(element("th", key) for key in keys), element("th.number", "loss")]
-    headings += [element("th", "may be the best"), element("th.number", "Δ loss")]
-    headings += [element("th.number", "min subset loss"), element("th", "promoted"), element("th", "remarks")]
-    rows = [_render_row(stage, entry, significance.find_estimate(entry.recipe), keys) for entry in stage.ranking]
-    return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
-
-
-def _render_row(stage: StageResult, entry: RankedRecipe, estimate: RankingEntry | None, keys: Sequence[str]) -> Markup:
-    seeds = format_count(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
-    # `tie` is a note on how equal losses were ordered.
-    remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
-    return element(
-        "tr",
-        element("td.number", formatting.MISSING_VALUE_TEXT if entry.rank is None else str(entry.rank)),
-        [element("td.setting", formatting.format_setting(entry.recipe[key])) for key in keys],
-        element("td.number", format_loss_with_ci(estimate, digits=6)),
-        element("td", "yes" if estimate and estimate.may_be_best else ""),
-        element("td.number", format_gap_to_best(estimate)),
-        element("td.number", formatting.format_loss(find_best_subset_loss(stage, entry.recipe))),
-        element("td", "yes" if is_promoted(entry.recipe, stage) else ""),
-        element("td", formatting.escape_control_characters("; ".join(filter(None, remarks)))),
-    )
+    columns = [("rank", "number"), *((key, "setting") for key in keys), ("loss", "number"), *RANKING_COLUMNS]
+    rows = []
+    for entry in stage.ranking:
+        seeds = format_count(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
+        # `tie` is a note on how equal losses were ordered.
+        remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
+        rows.append(
+            [
+                formatting.MISSING_VALUE_TEXT if entry.rank is None else str(entry.rank),
+                *(formatting.format_setting(entry.recipe[key]) for key in keys),
+                *format_ranking_cells(significance.find_estimate(entry.recipe), digits=6),
+                formatting.format_loss(find_best_subset_loss(stage, entry.recipe)),
+                "yes" if is_promoted(entry.recipe, stage) else "",
+                formatting.escape_control_characters("; ".join(filter(None, remarks))),
+            ]
+        )
+    return render_table([*columns, ("min subset loss", "number"), ("promoted", ""), ("remarks", "")], rows)
 
 
 def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:

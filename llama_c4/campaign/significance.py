@@ -49,8 +49,8 @@ class StageSignificance:
 
     def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
         """Return a configuration's entry in the ranking, or None if one of its seeds has no loss."""
-        name = self.names.get(serialize_recipe(recipe))
-        return next((entry for entry in self.study.ranking if entry.recipe == name), None)
+        label = self.names.get(serialize_recipe(recipe))
+        return None if label is None else self.study.entries.get(label)
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the findings to JSON values.

@@ -23,7 +23,7 @@ from llama_c4.report.run_details import (
     render_state_badge,
 )
 from llama_c4.report.samples import render_samples
-from llama_c4.report.seed_table import MAX_ROWS, render_seed_table
+from llama_c4.report.seed_table import render_seed_table
 from llama_c4.report.study_summary import build_studies, render_study_section
 from llama_c4.report.task_table import render_task_table
 from llama_c4.results.corpus import group_by_corpus
@@ -237,8 +237,6 @@ def _render_corpus(
     heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", formatting.escape_control_characters(best.name))
     best_run_cards = EMPTY_MARKUP if best.is_diverged else join_markup(heading, render_metric_cards(best))
     table = render_runs_table(runs, style_indices)
-    if len(runs) > MAX_ROWS:
-        table = element("details", element("summary", f"All {len(runs):,} runs"), table)
     return join_markup(best_run_cards, ranking, element("h2", f"Runs{corpus_suffix}"), table)
 
 

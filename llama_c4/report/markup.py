@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 _VOID_TAGS = ("meta", "link")
+MAX_ROWS = 50
 
 
 class Markup(str):
@@ -35,6 +36,26 @@ def element(tag: str, *children: str | Iterable[str], attributes: Mapping[str, s
 def join_markup(*children: str | Iterable[str]) -> Markup:
     """Concatenate children, escaping plain strings."""
     return Markup("".join(_escape_child(child) for child in children))
+
+
+def render_table(columns: Sequence[tuple[str, str]], rows: Iterable[Sequence[str]], *, noun: str = "") -> Markup:
+    """Render a table that scrolls horizontally if it is wider than the page.
+
+    Args:
+        columns: Each column's heading and the CSS class of its cells. Without any heading, there is no header row.
+        noun: What the rows are, in the plural. If given, a table with more than `MAX_ROWS` rows is collapsed.
+    """
+    head = [element("th.number" if style == "number" else "th", heading) for heading, style in columns]
+    body = [element("tr", [element(f"td.{c[1]}", x) for c, x in zip(columns, row, strict=True)]) for row in rows]
+    has_head = any(heading for heading, _ in columns)
+    table = render_scrolling_table(element("thead", element("tr", head)) if has_head else "", element("tbody", body))
+    is_collapsed = noun and len(body) > MAX_ROWS
+    return element("details", element("summary", f"All {len(body):,} {noun}"), table) if is_collapsed else table
+
+
+def render_scrolling_table(*parts: str | Iterable[str]) -> Markup:
+    """Wrap a table's head and body, whose cells the caller has rendered."""
+    return element("div.scroll", element("table", *parts), attributes={"tabindex": "0"})
 
 
 def _escape_child(child: str | Iterable[str]) -> str:

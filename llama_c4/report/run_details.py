@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from llama_c4.config.formatting import format_duration
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
 from llama_c4.published.linked_folder import is_foreign
-from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
 from llama_c4.report.plotting.palette import get_line_style
 from llama_c4.results.code_versions import CODE_SUFFIX
 from llama_c4.results.labels import find_differing_keys, format_setting_value, spell_key
@@ -111,30 +111,20 @@ def _get_table_settings(run: RunSummary) -> dict[str, Any]:
 def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, int]) -> Markup:
     """Render one row per run, with the settings that differ and a legend key for each plotted run."""
     keys = find_table_keys(runs)
-    headings = [element("th", "run"), element("th", "state")]
-    headings += [element("th.number", heading) for heading in ("final loss", "subset loss", "done")]
-    headings += [element("th", spell_key(key)) for key in keys]
-    headings += [element("th.number", heading) for heading in ("targets/s", "training")]
-    rows = [_render_row(run, style_indices.get(run.path), keys) for run in runs]
-    return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
+    columns = [("run", "name"), ("state", ""), ("final loss", "number"), ("subset loss", "number"), ("done", "number")]
+    columns += [*((spell_key(key), "setting") for key in keys), ("targets/s", "number"), ("training", "number")]
+    return render_table(columns, [_format_row(run, style_indices.get(run.path), keys) for run in runs], noun="runs")
 
 
-def _render_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> Markup:
-    progress, settings = formatting.format_percent(run.targets, run.total_targets), _get_table_settings(run)
-    losses = (format_final_loss(run), formatting.format_loss(run.subset_loss), progress)
-    speed = (formatting.format_compact(run.rate), format_duration(run.seconds("training_seconds")))
-    return element(
-        "tr",
-        element(
-            "td.name",
-            EMPTY_MARKUP if style_index is None else render_legend_key(style_index),
-            formatting.escape_control_characters(run.name),
-        ),
-        element("td", render_state_badge(run)),
-        [element("td.number", text) for text in losses],
-        [element("td.setting", format_setting_value(settings, key)) for key in keys],
-        [element("td.number", text) for text in speed],
-    )
+def _format_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> list[str]:
+    legend_key, settings = "" if style_index is None else render_legend_key(style_index), _get_table_settings(run)
+    return [
+        *(join_markup(legend_key, formatting.escape_control_characters(run.name)), render_state_badge(run)),
+        *(format_final_loss(run), formatting.format_loss(run.subset_loss)),
+        formatting.format_percent(run.targets, run.total_targets),
+        *(format_setting_value(settings, key) for key in keys),
+        *(formatting.format_compact(run.rate), format_duration(run.seconds("training_seconds"))),
+    ]
 
 
 def format_final_loss(run: RunSummary) -> str:
@@ -142,11 +132,6 @@ def format_final_loss(run: RunSummary) -> str:
     if run.evaluated is None:
         return formatting.format_loss(run.final_loss)
     return f"{formatting.format_loss(run.evaluated['loss'])} (evaluated after update {run.evaluated.get('update')})"
-
-
-def render_scrolling_table(*parts: str | Iterable[str]) -> Markup:
-    """Render a table that scrolls horizontally if it is wider than the page."""
-    return element("div.scroll", element("table", *parts), attributes={"tabindex": "0"})
 
 
 def render_run_details(runs: Sequence[RunSummary]) -> Markup:
@@ -224,42 +209,29 @@ def _render_lineage(run: RunSummary) -> Markup:
     if not run.lineage:
         return element("p.muted", "No lineage.jsonl.")
     keys = list(dict.fromkeys(key for line in run.lineage for key in line))
-    rows = [element("tr", [element("td", _format_value(line.get(key))) for key in keys]) for line in run.lineage]
-    return render_scrolling_table(
-        element("thead", element("tr", [element("th", key) for key in keys])), element("tbody", rows)
-    )
+    rows = [[_format_value(line.get(key)) for key in keys] for line in run.lineage]
+    return render_table([(key, "") for key in keys], rows)
 
 
 def _render_settings(run: RunSummary) -> Markup:
-    rows = [
-        element(
-            "tr",
-            element("td.setting", spell_key(key)),
-            element("td.setting", formatting.format_setting(value)),
-            *_render_setting_doc(key),
-        )
-        for key, value in {**run.settings, **run.other_settings}.items()
-    ]
-    headings = [element("th", heading) for heading in ("setting", "value", "kind", "meaning")]
-    return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
+    settings = {**run.settings, **run.other_settings}
+    rows = [(spell_key(key), formatting.format_setting(x), *_describe_setting(key)) for key, x in settings.items()]
+    return render_table([("setting", "setting"), ("value", "setting"), ("kind", ""), ("meaning", "muted")], rows)
 
 
-def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
-    """Render a setting's kind (such as whether it affects the results) and docstring from the current schema."""
+def _describe_setting(key: str) -> tuple[str, str]:
+    """Return a setting's kind (such as whether it affects the results) and docstring from the current schema."""
     if key.endswith(CODE_SUFFIX):
-        return element("td", "recipe"), element("td.muted", "Hash of the code, which differs between these runs.")
+        return "recipe", "Hash of the code, which differs between these runs."
     if key == SOURCE_KEY:
-        return element("td", "recipe"), element("td.muted", "The source and, for a branch, its update.")
+        return "recipe", "The source and, for a branch, its update."
     leaf = leaves().get(to_schema_key(key))
-    kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
-    return element("td", kind), element("td.muted", doc)
+    return (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
 
 
 def _render_key_values(values: Mapping[str, Any]) -> Markup:
-    rows = [
-        element("tr", element("td.setting", key), element("td", _format_value(value))) for key, value in values.items()
-    ]
-    return render_scrolling_table(element("tbody", rows)) if rows else element("p.muted", "Not recorded.")
+    rows = [(key, _format_value(value)) for key, value in values.items()]
+    return render_table([("", "setting"), ("", "")], rows) if rows else element("p.muted", "Not recorded.")
 
 
 def _format_value(value: Any) -> str:

@@ -20,9 +20,8 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import escape_markdown, format_count, format_duration, quote_path
 from llama_c4.metrics import formatting
 from llama_c4.metrics.records import nonfinite_to_none
-from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
 from llama_c4.report.predictions import format_predictions, score_records
-from llama_c4.report.run_details import render_scrolling_table
 from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.final_losses import format_evaluate_command, get_final_loss
 from llama_c4.results.labels import spell_key
@@ -34,10 +33,11 @@ from llama_c4.studies.method_descriptions import (
     build_contrast_cells,
     describe_methods,
     describe_noise,
+    describe_power,
     format_interval,
 )
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import advise_on_contender
+from llama_c4.studies.ranking import advise_on_contender, format_list
 from llama_c4.studies.scaling.output import records_to_json
 from llama_c4.studies.setting_effects import (
     SettingEffect,
@@ -47,27 +47,26 @@ from llama_c4.studies.setting_effects import (
     list_effects,
 )
 from llama_c4.studies.study import Study, share_noise
-from llama_c4.studies.table_formats import Cell, Number, Table
+from llama_c4.studies.table_formats import Cell, Number, Table, join_markdown_rows
 
 MAX_EFFECT_ROWS = 12
 """Maximum number of table rows. The JSON output has all rows."""
-MAX_LISTED_NAMES = 5
-"""Maximum number of configurations, runs or settings listed in one line."""
 IMPORTANT_KEYS = (
     *("model.name", "data.name", "training.total_tokens", "training.tokens_per_parameter", "training.batch_tokens"),
     *("model.context_length", "optim.name", "optim.lr", "lr_schedule.name", "optim.weight_decay", "optim.beta2"),
     *("optim.beta1", "lr_schedule.warmup_steps", "topology.name", "topology.num_workers"),
 )
 """Fixed settings to list on the card, most important first. Results may not generalize to other values."""
-HEADER = ("tested value", "best value", "Δ loss", "95% CI", "df", "p", "n", "result")
-IS_NUMERIC_COLUMN = (False, False, True, False, True, True, True, False)
+COLUMNS = (
+    *(("tested value", ""), ("best value", ""), ("Δ loss", "number"), ("95% CI", "")),
+    *(("df", "number"), ("p", "number"), ("n", "number"), ("result", "")),
+)
 VERDICT_LABELS = {
     "worse": "significantly worse",
     "equal": "equivalent",
     "undecided": "inconclusive",
     "observed": "not tested",
 }
-_PIPE = r"\|"
 LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "selection bias", "made by": "provenance"}
 """JSON key → its label on the card, for the keys whose label is different."""
 TABLE_CAPTION = (
@@ -112,10 +111,7 @@ def describe_study(study: Study) -> Iterator[tuple[str, str]]:
         yield "next", "; ".join(_suggest_next_steps(study))
         yield "noise", _describe_seed_variance(study)
     if study.runner_up_difference is not None:
-        yield (
-            "power",
-            f"{study.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
-        )
+        yield "power", describe_power(study.runner_up_difference)
         yield "search", _describe_selection_bias(study)
     if study.contrasts:
         yield "methods", describe_methods(study.contrasts.values()).removesuffix(".")
@@ -142,7 +138,7 @@ def _describe_best(study: Study) -> str:
     for entry in others:
         labels[study.verdict(entry.recipe, "relevance") or "undecided"].append(_format_recipe(entry.recipe))
     groups = {"Equivalent: ": labels["equal"], "Inconclusive: ": labels["undecided"]}
-    parts = [text, *(f"{prefix}{_format_list(names)}" for prefix, names in groups.items() if names)]
+    parts = [text, *(f"{prefix}{format_list(names)}" for prefix, names in groups.items() if names)]
     return ". ".join(parts + (["All other ranked recipes are significantly worse"] if labels["shown"] else []))
 
 
@@ -207,8 +203,8 @@ def _list_missing_runs(study: Study) -> list[RunSummary]:
 def _describe_missing_runs(study: Study) -> str:
     runs = [f"{_format_code(run.name)} {_escape_backticks(run.state)}" for run in _list_missing_runs(study)]
     values = [_format_code(value) for value in list_diverging_values(study)]
-    diverging = f". No recipe with {_format_list(values)} has finished" if values else ""
-    text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {_format_list(runs)}{diverging}" if runs else "none"
+    diverging = f". No recipe with {format_list(values)} has finished" if values else ""
+    text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {format_list(runs)}{diverging}" if runs else "none"
     command = format_evaluate_command(study.runs)
     return f"{text}. Finished runs get their final loss from {_format_code(command)}" if command else text
 
@@ -227,7 +223,7 @@ def _describe_provenance(study: Study) -> str:
     commits = sorted({_format_code(_format_commit(run.environment.get("git") or {})) for run in study.runs})
     caches = sorted({_format_code(str(run.environment.get("cache_identity") or "unknown")[:12]) for run in study.runs})
     times = sorted(str(line["time"]) for run in study.runs for line in run.lineage if "time" in line)
-    text = f"code {_format_list(commits)}; token cache {_format_list(caches)}"
+    text = f"code {format_list(commits)}; token cache {format_list(caches)}"
     return f"{text}; started {times[0][:10]}" if times else text
 
 
@@ -247,7 +243,7 @@ def _describe_question(question: Mapping[str, str] | None) -> str:
 
 
 def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
-    """Format an effect for the columns in `HEADER`."""
+    """Format an effect for `COLUMNS`."""
     contrast = study.contrasts.get(effect.recipe)
     interval = format_interval(contrast.interval) if contrast else "unknown"
     df, p = Number(contrast.difference.freedom if contrast else None, ".1f"), Number(effect.p, "p")
@@ -287,11 +283,6 @@ def _format_recipe(label: str) -> str:
 
 def _format_seed_count(num_seeds: int) -> str:
     return "one run" if num_seeds == 1 else f"mean of {num_seeds} seeds"
-
-
-def _format_list(texts: Sequence[str]) -> str:
-    rest = [f"{len(texts) - MAX_LISTED_NAMES} more"] if len(texts) > MAX_LISTED_NAMES else []
-    return ", ".join([*texts[:MAX_LISTED_NAMES], *rest])
 
 
 def _escape_backticks(text: str) -> str:
@@ -338,11 +329,8 @@ def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) ->
             parts.append(f"## {escape_markdown(formatting.escape_control_characters(study.name))}")
         rows, notes = _format_rows(study)
         if rows:
-            lines = [HEADER, ["---:" if is_number else "---" for is_number in IS_NUMERIC_COLUMN], *rows]
-            parts += [
-                "\n".join(f"| {' | '.join(cell.replace('|', _PIPE) for cell in line)} |" for line in lines),
-                *notes,
-            ]
+            cells = [[name for name, _ in COLUMNS], *([cell.replace("|", r"\|") for cell in row] for row in rows)]
+            parts += [join_markdown_rows(cells, [style == "number" for _, style in COLUMNS]), *notes]
         items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in describe_study(study)]
         items += [
             f"* **warning**: {escape_markdown(formatting.escape_control_characters(warning))}"
@@ -401,17 +389,9 @@ def _render_study(study: Study) -> Markup:
     rows, notes = _format_rows(study)
     if not rows:
         return join_markup(title, fact_list)
-    body = element("tbody", [_render_row("td", row) for row in rows])
-    table = render_scrolling_table(element("thead", _render_row("th", HEADER)), body)
+    table = render_table(COLUMNS, ([*map(_render_code_spans, row)] for row in rows))
     omitted_note = [element("p.muted", _render_code_spans(text)) for text in notes]
     return join_markup(title, table, omitted_note, fact_list)
-
-
-def _render_row(tag: str, texts: Sequence[str]) -> Markup:
-    tags = [f"{tag}.number" if is_number else tag for is_number in IS_NUMERIC_COLUMN]
-    return element(
-        "tr", [element(cell_tag, _render_code_spans(text)) for cell_tag, text in zip(tags, texts, strict=True)]
-    )
 
 
 def _render_code_spans(text: str) -> Markup:

@@ -13,10 +13,10 @@ from itertools import chain
 from typing import Any
 
 from llama_c4.metrics import formatting
-from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_scrolling_table
 from llama_c4.report.plotting.palette import NUM_HUES, get_line_style
 from llama_c4.report.plotting.spec import LAYOUTS, Layout
-from llama_c4.report.run_details import render_legend_key, render_scrolling_table
+from llama_c4.report.run_details import render_legend_key
 from llama_c4.stats.optimum_fit import FittedMinimum, fit_optimum
 from llama_c4.stats.seed_variance import estimate_moderated_variance
 

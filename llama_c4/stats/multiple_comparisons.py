@@ -67,18 +67,10 @@ def order_by_mean(losses: Losses) -> list[str]:
     return sorted(select_non_diverged_recipes(losses), key=lambda name: fmean(losses[name].values()))
 
 
-def contrast_with_best(
-    losses: Losses, seed_variance: SeedVariance | None, *, paired: bool | None = None
-) -> dict[str, Contrast]:
-    """Test each configuration whose losses are all finite against the best, omitting any that cannot be tested.
-
-    Args:
-        losses: Configuration → seed → final loss.
-        seed_variance: A shared estimate; if None, each test uses only the runs that it compares.
-        paired: Force paired (True) or unpaired (False) tests; None chooses per test.
-    """
+def contrast_with_best(losses: Losses, seed_variance: SeedVariance | None) -> dict[str, Contrast]:
+    """Test each configuration whose losses are all finite against the best, omitting any that cannot be tested."""
     names = order_by_mean(losses)
-    diffs = {name: compare_means(losses[names[0]], losses[name], seed_variance, are_pairs=paired) for name in names[1:]}
+    diffs = {name: compare_means(losses[names[0]], losses[name], seed_variance) for name in names[1:]}
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 

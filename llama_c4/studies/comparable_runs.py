@@ -20,6 +20,7 @@ from llama_c4.results.sources import get_seeds
 from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
 from llama_c4.stats.seed_variance import SeedVariance
 from llama_c4.studies.diagnostics import format_seed
+from llama_c4.studies.ranking import format_list
 from llama_c4.studies.study import Study
 
 _SUBSET_KEYS = (
@@ -148,6 +149,5 @@ def _has_only_subset_losses(runs: Sequence[RunSummary]) -> bool:
 
 def _describe_unfinished_runs(runs: Sequence[RunSummary]) -> list[str]:
     """Return a warning that lists the runs without a final loss, if there are any."""
-    examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in runs[:3]]
-    remainder = [f"{len(runs) - 3} more"] if len(runs) > 3 else []
-    return [f"skipped runs without a final loss: {', '.join([*examples, *remainder])}"] if runs else []
+    examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in runs]
+    return [f"skipped runs without a final loss: {format_list(examples)}"] if runs else []

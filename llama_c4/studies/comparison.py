@@ -37,9 +37,8 @@ class Comparison:
     @cached_property
     def recipes(self) -> dict[str, Recipe]:
         """Label → configuration: in the given order if there are two, otherwise by rank, with failures last."""
-        recipes = {recipe.label: recipe for recipe in self.study.recipes}
-        ranked = [entry.recipe for entry in self.study.ranking] if len(recipes) > 2 else []
-        return {label: recipes[label] for label in (*ranked, *recipes)}
+        study = self.study
+        return {recipe.label: recipe for recipe in (study.best_first if len(study.recipes) > 2 else study.recipes)}
 
     @cached_property
     def reference(self) -> str:
@@ -85,7 +84,6 @@ class Comparison:
 def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
     """Convert a comparison to JSON values at full precision."""
     study, noise = comparison.study, comparison.noise
-    entries = {entry.recipe: entry for entry in study.ranking}
     result: dict[str, Any] = {
         "measured": study.source,
         "tie": comparison.tie,
@@ -96,7 +94,7 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
         "methods": describe_methods(comparison.contrasts.values()),
     }
     for name in comparison.recipes:
-        runs, entry = study.losses[name], entries.get(name)
+        runs, entry = study.losses[name], study.entries.get(name)
         row: dict[str, Any] = {"recipe": name, "seeds": len(runs)}
         row["diverged"] = comparison.count_failed(name)
         row["mean"], row["sd"], row["median"] = (None,) * 3 if row["diverged"] else comparison.summarize(name)

@@ -26,6 +26,7 @@ from llama_c4.studies.method_descriptions import (
     build_contrast_cells,
     describe_methods,
     describe_noise,
+    describe_power,
     drop_redundant_columns,
     format_interval,
     format_test,
@@ -103,10 +104,8 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
         yield "result", "no test: both recipes need a finished run"
         return
     if (contrast := comparison.contrasts.get(b)) is None:
-        yield (
-            "difference",
-            f"{fmean(losses[b].values()) - fmean(losses[a].values()):+.4f}{_format_caveats(comparison, b)}",
-        )
+        gap = fmean(losses[b].values()) - fmean(losses[a].values())
+        yield "difference", f"{gap:+.4f}{_format_caveats(comparison, b)}"
         yield "result", _NO_VARIANCE
         return
     diff, verdict = contrast.difference, contrast.verdict(comparison.tie)
@@ -120,10 +119,7 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
     elif _describe_shared_state(study.runs) and comparison.is_complete(b):
         yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
     if math.isfinite(correlation := pairing_gain(losses[a], losses[b])[0]):
-        yield (
-            "correlation",
-            f"{correlation:.2f} across {len(losses[a].keys() & losses[b].keys())} shared seeds",
-        )
+        yield "correlation", f"{correlation:.2f} across {len(losses[a].keys() & losses[b].keys())} shared seeds"
     yield "detectable effect", f"{diff.detectable_effect:.4f} at 80% power"
     result = {
         "shown": f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
@@ -147,10 +143,7 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
     yield from _describe_seed_variance(comparison)
     if shared_state := _describe_shared_state(study.runs):
         yield "pairs", shared_state
-    yield (
-        "detectable effect",
-        f"{study.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
-    )
+    yield "detectable effect", describe_power(study.runner_up_difference)
     yield (
         "selection bias",
         f"{study.selection_bias:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
@@ -165,15 +158,13 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
 
 def _advise(comparison: Comparison, name: str) -> Facts:
     """Yield the number of seeds that would settle an inconclusive test, unless an outlier needs inspection first."""
-    pair = (comparison.reference, name)
-    if name not in comparison.contrasts or comparison.contrasts[name].verdict(comparison.tie) != "undecided":
+    study, pair, contrast = comparison.study, (comparison.reference, name), comparison.contrasts.get(name)
+    if contrast is None or contrast.verdict(comparison.tie) != "undecided":
         return
-    if comparison.study.is_mean or find_outliers(comparison.study.samples, comparison.study.noise).keys().isdisjoint(
-        pair
-    ):
-        num_seeds = min(len(comparison.study.samples[recipe]) for recipe in pair)
-        scope = "for the best two, " if len(comparison.study.losses) > 2 else ""
-        yield "next", scope + advise_seeds(comparison.contrasts[name].difference, num_seeds, comparison.tie)
+    if study.is_mean or find_outliers(study.samples, study.noise).keys().isdisjoint(pair):
+        num_seeds = min(len(study.samples[recipe]) for recipe in pair)
+        scope = "for the best two, " if len(study.losses) > 2 else ""
+        yield "next", scope + advise_seeds(contrast.difference, num_seeds, comparison.tie)
 
 
 def _describe_seed_variance(comparison: Comparison) -> Facts:

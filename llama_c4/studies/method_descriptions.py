@@ -18,8 +18,9 @@ from llama_c4.studies.table_formats import Cell, Number, Table, format_p
 TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
 
 
-def format_interval(interval: tuple[float, float]) -> str:
-    return "[{:+.4f}, {:+.4f}]".format(*interval)
+def format_interval(interval: tuple[float, float] | None, spec: str = "+.4f") -> str:
+    """Format a confidence interval; empty if it is unknown."""
+    return "" if interval is None else f"[{interval[0]:{spec}}, {interval[1]:{spec}}]"
 
 
 def format_test(contrast: Contrast) -> str:
@@ -92,6 +93,10 @@ def describe_noise(seed_variance: SeedVariance, source: str = "") -> str:
         if seed_variance.has_seed_effect
         else text
     )
+
+
+def describe_power(runner_up: Difference) -> str:
+    return f"{runner_up.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two"
 
 
 def advise_seeds(diff: Difference, num_seeds: int, equivalence_margin: float) -> str:

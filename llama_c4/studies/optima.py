@@ -19,7 +19,7 @@ from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
-from llama_c4.metrics import formatting
+from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.results.final_losses import Recipe, format_evaluate_command
 from llama_c4.results.labels import Settings, build_run_labels, find_differing_keys, join_label, spell_key
 from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
@@ -29,6 +29,7 @@ from llama_c4.stats.optimum_transfer import Transfer, fit_transfer
 from llama_c4.stats.seed_variance import SeedVariance, select_non_diverged_recipes
 from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.diagnostics import check_losses
+from llama_c4.studies.ranking import format_list
 from llama_c4.studies.study import Study
 
 _DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
@@ -154,8 +155,10 @@ def estimate_optima(study: Study, key: str, *, tie: float = DEFAULT_TIE_MARGIN) 
         for label, group in zip(labels, swept, strict=True)
     ]
     used = {recipe.label for group in swept for recipe in group.values()}
-    unused = _describe_unused_recipes(key, [recipe.label for recipe in recipes if recipe.label not in used])
-    warnings = [*study.notes, *unused, *_check_runs(responses, is_mean=study.is_mean)]
+    warnings = [*study.notes, *_check_runs(responses, is_mean=study.is_mean)]
+    if unused := [escape_control_characters(recipe.label) for recipe in recipes if recipe.label not in used]:
+        count = format_count(len(unused), "recipe")
+        warnings.append(f"skipped {count} outside any sweep over numeric values of {key}: {format_list(unused)}")
     return Optima(key, tie, responses, _fit_size_scaling(key, responses), warnings)
 
 
@@ -183,32 +186,14 @@ def _identify_size(series: Mapping[float, Recipe], key: str) -> Hashable:
 
 def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None:
     """Fit the scaling of the optimum with model size; None unless the responses differ only in model size."""
-    runs = [optimum.runs[0] for optimum in responses if optimum.runs]
-    varying_keys = [
-        name
-        for name in find_differing_keys([_drop_setting(run.settings, key) for run in runs])
-        if name not in (SEED_KEY, DATA_SEED)
-    ]
-    if any(optimum.scale is not LOG_SCALE for optimum in responses) or not all(
-        name.startswith("model.") for name in varying_keys
-    ):
-        return None
-    minima = {
-        size: minimum
-        for optimum in responses
-        if optimum.runs
-        and optimum.fit
-        and (minimum := optimum.fit.minimum)
-        and (size := optimum.runs[0].num_parameters)
-    }
-    return fit_transfer(minima) if len(minima) == len(responses) else None
-
-
-def _describe_unused_recipes(key: str, recipes: Sequence[str]) -> list[str]:
-    if not recipes:
-        return []
-    names = "; ".join(map(formatting.escape_control_characters, recipes[:5])) + ("; …" if recipes[5:] else "")
-    return [f"skipped {format_count(len(recipes), 'recipe')} outside any sweep over numeric values of {key}: {names}"]
+    minima, settings = {}, []
+    for optimum in responses:
+        if optimum.scale is not LOG_SCALE or not (optimum.runs and optimum.fit and optimum.fit.minimum):
+            return None
+        minima[optimum.runs[0].num_parameters or 0] = optimum.fit.minimum
+        settings.append(_drop_setting(optimum.runs[0].settings, key))
+    is_size_only = all(k.startswith("model.") or k in (SEED_KEY, DATA_SEED) for k in find_differing_keys(settings))
+    return fit_transfer(minima) if is_size_only and all(minima) and len(minima) == len(responses) else None
 
 
 def _explain_no_sweep(study: Study) -> str:

@@ -14,6 +14,7 @@ from typing import Any
 from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
+from llama_c4.metrics.records import nonfinite_to_none
 from llama_c4.stats.multiple_comparisons import Contrast
 from llama_c4.stats.optimum_fit import LACK_OF_FIT, Bounds
 from llama_c4.stats.optimum_transfer import POWER_LAW_SD, Transfer
@@ -184,7 +185,9 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     `between` are the suggested values outside and inside the tested range.
     """
     fit = optimum.fit
-    losses = {str(value): [_finite_or_none(loss) for loss in runs.values()] for value, runs in optimum.losses.items()}
+    losses = {
+        str(value): [x if math.isfinite(x) else None for x in runs.values()] for value, runs in optimum.losses.items()
+    }
     fields: dict[str, Any] = {"others": optimum.label, "losses": losses, "noise": _noise_to_json(optimum.noise)}
     if fit is None:
         return fields | {"best": None}
@@ -204,17 +207,9 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     }
 
 
-def _noise_to_json(seed_variance: SeedVariance | None) -> dict[str, Any] | None:
-    return (
-        None
-        if seed_variance is None
-        else {"spread": seed_variance.spread, "freedom": _finite_or_none(seed_variance.spread_freedom)}
-    )
+def _noise_to_json(noise: SeedVariance | None) -> dict[str, Any] | None:
+    return None if noise is None else nonfinite_to_none({"spread": noise.spread, "freedom": noise.spread_freedom})
 
 
 def _difference_to_json(contrast: Contrast | None) -> dict[str, Any] | None:
     return None if contrast is None else {"difference": contrast.difference.mean, "interval": contrast.interval}
-
-
-def _finite_or_none(value: float) -> float | None:
-    return value if math.isfinite(value) else None

@@ -12,8 +12,8 @@ from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, f
 from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.table_formats import format_p
 
-MAX_LISTED_RECIPES = 5
-"""Maximum number of configurations named in a sentence. The rest are summarized as a count."""
+MAX_LISTED_NAMES = 5
+"""Maximum number of names in a sentence. The rest are summarized as a count."""
 CAPTION = (
     "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
     "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
@@ -38,11 +38,10 @@ def format_gap_to_best(entry: RankingEntry | None) -> str:
     return f"{entry.behind:+.4f} {format_interval((entry.behind_low, entry.behind_high))}, {format_p(entry.p)}"
 
 
-def format_names(names: Sequence[str]) -> str:
+def format_list(names: Sequence[str]) -> str:
     """Join names for a sentence, truncating a long list with `and N more`."""
-    remainder = [f"{len(names) - MAX_LISTED_RECIPES + 1} more"] if len(names) > MAX_LISTED_RECIPES else []
-    parts = [*names[: MAX_LISTED_RECIPES - len(remainder)], *remainder]
-    return " and ".join(filter(None, [", ".join(parts[:-1]), *parts[-1:]]))
+    remainder = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
+    return ", ".join(names[:MAX_LISTED_NAMES]) + remainder
 
 
 def summarize_ranking(study: Study) -> list[str]:
@@ -61,7 +60,7 @@ def summarize_ranking(study: Study) -> list[str]:
         ]
     sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
     if contenders := study.contenders:
-        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_names(contenders)}."]
+        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_list(contenders)}."]
         sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_contender(study)}.")
     sentences.append(
         f"The lowest of {len(study.ranking)} means has a selection bias of about {study.selection_bias:.4f} "

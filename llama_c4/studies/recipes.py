@@ -65,17 +65,16 @@ def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
     rows = []
     for corpus, corpus_runs in group_by_corpus(runs).items():
         study = Study.from_runs(corpus_runs)
-        entries = {entry.recipe: entry for entry in study.ranking}
         rows += [
             {
                 "recipe": recipe.label,
                 "corpus": corpus,
-                **{field: getattr(entries.get(recipe.label), field, None) for field in fields},
+                **{field: getattr(study.entries.get(recipe.label), field, None) for field in fields},
                 "seeds": sum(map(math.isfinite, recipe.losses.values())),
                 "diverged": sum(run.is_diverged for run in recipe.runs),
                 "runs": [str(run.place) for run in recipe.runs],  # place: the run's folder, as shown to users
                 **{spell_key(key): recipe.settings.get(key) for key in keys},
             }
-            for recipe in sorted(study.recipes, key=lambda r: entries[r.label].loss if r.label in entries else math.inf)
+            for recipe in study.best_first
         ]
     return rows

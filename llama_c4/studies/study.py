@@ -126,7 +126,7 @@ class Study:
         Raises:
             DataError: The table has means and no positive sd.
         """
-        if self.is_mean and self.stated_noise is None:
+        if self.is_mean and self.sd is None and not any(r.sd and len(r.losses) > 1 for r in self.recipes):
             raise DataError(f"{self.source}: a table of means needs a positive sd. Add a column sd, or pass --noise.")
         samples = drop_failed_runs(self.losses)
         for recipe in self.recipes if self._has_all_sds else ():
@@ -228,6 +228,16 @@ class Study:
                 entry = replace(entry, test=diff.test, df=None if math.isinf(diff.freedom) else diff.freedom, p=test.p)
             entries.append(entry)
         return entries
+
+    @cached_property
+    def entries(self) -> dict[str, RankingEntry]:
+        """Label → its entry in `ranking`."""
+        return {entry.recipe: entry for entry in self.ranking}
+
+    @cached_property
+    def best_first(self) -> list[Recipe]:
+        """The ranked recipes in order, then those that diverged or have no loss."""
+        return sorted(self.recipes, key=lambda r: self.entries[r.label].loss if r.label in self.entries else math.inf)
 
     def verdict(self, label: str, rule: Rule = "significance", tie: float = DEFAULT_TIE_MARGIN) -> Verdict | None:
         """Classify a recipe's gap to the best with `Contrast.verdict`; None if there is no test.

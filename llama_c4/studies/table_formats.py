@@ -98,10 +98,14 @@ def _render_markdown(table: Table) -> str:
     def escape(cell: Cell) -> str:
         return str(cell) if isinstance(cell, Number) else escape_markdown(escape_control_characters(cell))
 
-    header, *rows = ([escape(cell) for cell in row] for row in (table.header, *table.rows))
-    rule = ["---:" if is_numeric else "---" for is_numeric in table.numeric_columns]
-    lines = [f"| {' | '.join(row)} |" for row in (header, rule, *rows)]
-    return "\n\n".join(["\n".join(lines), *map(escape, table.notes)])
+    rows = [[escape(cell) for cell in row] for row in (table.header, *table.rows)]
+    return "\n\n".join([join_markdown_rows(rows, table.numeric_columns), *map(escape, table.notes)])
+
+
+def join_markdown_rows(rows: Sequence[Sequence[str]], numeric_columns: Sequence[bool]) -> str:
+    """Join a header and rows of escaped cells to a Markdown table."""
+    rule = ["---:" if is_numeric else "---" for is_numeric in numeric_columns]
+    return "\n".join(f"| {' | '.join(row)} |" for row in (rows[0], rule, *rows[1:]))
 
 
 def _render_csv(table: Table) -> str:

@@ -22,8 +22,8 @@ from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.results.task_results import TASKS_FOLDER, Score, TaskResult, read_ratios, read_results
 from llama_c4.stats.item_sampling import Ratio, estimate_difference
 from llama_c4.stats.t_tests import compare_means
+from llama_c4.studies.method_descriptions import format_interval
 from llama_c4.studies.table_formats import Cell, Number, Table
-from llama_c4.studies.task_tables import format_interval
 
 Results = Mapping[Path, TaskResult]
 Models = Sequence[tuple[Hashable, Results]]
@@ -261,7 +261,7 @@ def build_comparison_table(comparison: TaskComparison) -> Table:
         [
             *(entry.b, entry.task, entry.metric, Number(entry.value_a, ".4f"), Number(entry.value_b, ".4f")),
             Number(entry.difference, "+.4f"),
-            *(format_interval(interval, "+.4f") for interval in (entry.item_interval, entry.seed_interval)),
+            *(format_interval(interval) for interval in (entry.item_interval, entry.seed_interval)),
             *(Number(entry.items, ","), entry.result),
         ]
         for entry in differences

@@ -8,6 +8,7 @@ from pathlib import Path
 from llama_c4.log import get_logger
 from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.results.task_results import TASKS_FOLDER, TaskResult, read_results, select_largest
+from llama_c4.studies.method_descriptions import format_interval
 from llama_c4.studies.table_formats import Cell, Number, Table
 
 logger = get_logger(__name__)
@@ -49,11 +50,6 @@ def list_notes(results: Iterable[TaskResult]) -> list[str]:
     if any(score.truncated for score in scores):
         notes.append("Truncated items exceed the context length, so the model saw only their end.")
     return notes
-
-
-def format_interval(interval: tuple[float, float] | None, spec: str) -> str:
-    """Format a confidence interval; empty if it is unknown."""
-    return "" if interval is None else f"[{interval[0]:{spec}}, {interval[1]:{spec}}]"
 
 
 def read_run_results(run_dir: Path) -> list[TaskResult]:

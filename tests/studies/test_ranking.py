@@ -15,8 +15,8 @@ from llama_c4.results.run_summary import scan
 from llama_c4.stats.seed_variance import estimate_pooled_variance
 from llama_c4.studies.ranking import (
     format_gap_to_best,
+    format_list,
     format_loss_with_ci,
-    format_names,
     summarize_ranking,
 )
 from llama_c4.studies.study import Study, share_noise
@@ -30,7 +30,7 @@ ONE_SEED = {name: {42: runs[42]} for name, runs in AT_80.items()}
 def test_summary_names_the_contenders() -> None:
     study = Study.from_losses(AT_80)
     assert study.contenders == ["4 workers 80", "8 workers 80"]
-    assert "4 workers 80 and 8 workers 80" in summarize_ranking(study)[0]
+    assert "4 workers 80, 8 workers 80" in summarize_ranking(study)[0]
     variance = np.var(list(AT_80["sync 80"].values()), ddof=1)  # also the median of the three
     half_width = 2.447 * math.sqrt((4 * variance / math.log(2) + 2 * variance) / 6 / 3)
     assert format_loss_with_ci(study.ranking[0]) == f"3.3474 ± {half_width:.4f}"
@@ -90,11 +90,11 @@ def test_clear_winner_is_reported_as_significant() -> None:
 
 
 def test_long_name_lists_are_truncated() -> None:
-    assert [format_names(list("abcdefgh")[:n]) for n in (1, 2, 5, 8)] == [
+    assert [format_list(list("abcdefgh")[:n]) for n in (1, 2, 5, 8)] == [
         "a",
-        "a and b",
-        "a, b, c, d and e",
-        "a, b, c, d and 4 more",
+        "a, b",
+        "a, b, c, d, e",
+        "a, b, c, d, e and 3 more",
     ]
 
 

@@ -14,14 +14,12 @@ from typing import Any, TypeVar
 
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.results.corpus import is_corpus_key
-from llama_c4.results.labels import build_run_labels, find_differing_keys, is_recipe_key
+from llama_c4.results.labels import Settings, build_run_labels, find_differing_keys, is_recipe_key
 from llama_c4.studies.study import Study
 
 LR_KEY = "optim.lr"
 BUDGET_KEYS = ("training.total_tokens", "training.tokens_per_parameter")
 _MAX_LISTED_KEYS = 6
-
-Settings = Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
