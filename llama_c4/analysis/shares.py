@@ -29,13 +29,14 @@ def shares(
     worker: int | None,
     local_overrides: Sequence[str],
     trust_code: bool = False,
-) -> Iterator[tuple[Path, dict[str, Any], list[dict[str, str]]]]:
+) -> Iterator[tuple[Path, str, dict[str, Any], list[dict[str, str]]]]:
     """Load and validate each checkpoint, and list its work units.
 
     See `run_analysis` and `open_analysis` for the arguments.
 
     Yields:
-        The checkpoint path, the arguments of `state_result`, and the additional `measure_part` arguments for each part.
+        The checkpoint path, the identity of its token cache, the arguments of `state_result`, and the additional
+        `measure_part` arguments for each part.
     """
     for checkpoint in select_checkpoints(path, at):
         analysis = open_analysis(
@@ -51,6 +52,7 @@ def shares(
         }
         yield (
             analysis.checkpoint,
+            analysis.metadata["cache_identity"],
             arguments,
             [{"study": study.name, "part": part} for study in analysis.studies for part in study.parts],
         )

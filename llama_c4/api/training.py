@@ -56,16 +56,15 @@ def train(config: RunConfig | DictConfig) -> Path:
 
 @share_startup_errors()
 def _train_config(config: RunConfig, *, standalone: bool) -> int:
-    from llama_c4.run.data_checks import is_done, open_run_inputs
+    from llama_c4.run.checks import check_run
     from llama_c4.run.hydra.job import describe_job, run_hydra_job
+    from llama_c4.run.state import inspect_run
 
-    inputs = overrides = None
-    if not is_done(config):
-        try:
-            overrides = to_overrides(config)
-        except ConfigError:  # not expressible as overrides, so messages cannot suggest a command
-            overrides = None
-        inputs = None if overrides is None else open_run_inputs(config, overrides)
+    try:
+        overrides = to_overrides(config)
+    except ConfigError:  # not expressible as overrides, so messages cannot suggest a command
+        overrides = None
+    inputs = check_run(inspect_run(config), overrides)
     with defer_interrupts():
         run_training = _import_run_training()
         from llama_c4.runtime.torch_modes import default_torch_modes
@@ -80,15 +79,13 @@ def train_single_run(overrides: Sequence[str]) -> int:
     with report_errors_on_rank_zero():
         check_single_run(overrides)
         config = apply_legacy_presets(compose_config(overrides), overrides)
-        from llama_c4.run.code_changes import needs_restart
-        from llama_c4.run.data_checks import open_run_inputs
+        from llama_c4.run.checks import check_run
         from llama_c4.run.hydra.job import describe_job, run_hydra_job
+        from llama_c4.run.state import inspect_run
         from llama_c4.run.wandb_agent import is_sweep_trial, run_agent_command
 
         def train(config: RunConfig) -> int:
-            # These calls report a missing token cache and changed code before torch is imported.
-            inputs = open_run_inputs(config, overrides)
-            needs_restart(config, run_folder(config))
+            inputs = check_run(inspect_run(config), overrides)  # reports its errors before torch is imported
             job = describe_job(config, overrides)
             return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
 
@@ -101,7 +98,9 @@ def train_sweep(overrides: Sequence[str]) -> int:
     check_first_job(overrides)
     from llama_c4.launch.sweeps.sweep import run_sweep
 
-    return run_sweep(list(overrides), train=lambda config, inputs: _import_run_training()(config, inputs=inputs))
+    return run_sweep(
+        list(overrides), train=lambda config, inputs: _import_run_training()(config, inputs=inputs, in_sweep=True)
+    )
 
 
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:
@@ -118,11 +117,10 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
         CheckpointError: The path is a checkpoint instead of a run folder, or the overrides change a setting that
             affects the results.
     """
-    from llama_c4.checkpoint.run_folder import log_already_finished
-    from llama_c4.run.code_changes import resolve_code_changes
-    from llama_c4.run.data_checks import is_finished
+    from llama_c4.run.checks import check_run
     from llama_c4.run.hydra.job import describe_resumed_job, run_hydra_job
     from llama_c4.run.published.import_run import resolve_resume_folder
+    from llama_c4.run.state import inspect_run, prepare_folder, skip_run
 
     folder = resolve_resume_folder(folder)
     enclosing_run = None if (folder / "status.json").is_file() else find_run_folder(folder)
@@ -134,13 +132,13 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
     with report_errors_on_rank_zero():
         launched = ["runtime.processes=1"] if read_rank_info().size > 1 else []
         config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *launched, *overrides])
-        if read_rank_info().rank == 0 and config.run.code_change == "accept":
-            resolve_code_changes([(config, folder)])
-        if config.run.on_finished != "restart" and is_finished(config, folder):  # the token cache may be gone
-            log_already_finished(folder)
-            return 0
+        if (inputs := check_run(state := inspect_run(config, folder), None)) is None:
+            if read_rank_info().rank == 0:
+                prepare_folder(state)
+            return skip_run(state)
         return run_hydra_job(
-            describe_resumed_job(config, folder), lambda: _import_run_training()(config, resume=folder, standalone=True)
+            describe_resumed_job(config, folder),
+            lambda: _import_run_training()(config, inputs=inputs, resume=folder, standalone=True),
         )
 
 

@@ -29,7 +29,7 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_job_errors
 from llama_c4.metrics.wandb.environment import read_variable
-from llama_c4.run.estimate import check_job
+from llama_c4.run.checks import check_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
 
@@ -105,7 +105,7 @@ def compose_stage_candidates(
                         "branches share their trunk. Use a sweep (-m), or training.init_from."
                     )
                 config = adapt_to_campaign(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
-                check_job(config)
+                check_config(config)
                 candidates.append(
                     CandidateRun(
                         recipe=recipe,

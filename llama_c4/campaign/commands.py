@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Any, cast
 
 from llama_c4.campaign.candidates import CandidateRun
 from llama_c4.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign
 from llama_c4.campaign.paths import DEFINITION_FILE, stage_folder
-from llama_c4.campaign.plans import read_candidates
+from llama_c4.campaign.plans import PlannedRun, read_candidates, read_plan
 from llama_c4.campaign.race import format_race_forecast
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.campaign.results import read_results, write_results
@@ -19,27 +22,26 @@ from llama_c4.campaign.tables import format_rankings, format_status_table
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.sweep import Job
 from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.clusters import load_cluster
-from llama_c4.launch.monitor import submit_and_wait
-from llama_c4.launch.stages import SUCCESSFUL_STATES, Cluster, Stage
+from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
+from llama_c4.launch.stages import Cluster, Stage
 from llama_c4.launch.stored_jobs import store_code_digests
 from llama_c4.launch.sweeps.cost_forecast import (
-    check_data,
-    forecast_stages,
     format_forecast,
-    parse_rates,
-    predict_device,
-    read_throughputs,
 )
+from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import resolve_code_changes
-from llama_c4.runtime.stop_signals import EXIT_STOPPED
+from llama_c4.run.state import prepare_folder
+from llama_c4.runtime.outcome import JobState, report_outcomes
 
 logger = get_logger(__name__)
 
 OUTPUTS_DIR = Path("outputs")
 ACCEPT_OVERRIDE = "run.code_change=accept"
+RESTART_HINT = "or start again in another --folder (promotions compare all runs)"
 
 
 def run_campaign(
@@ -63,7 +65,7 @@ def run_campaign(
         overrides: Run settings, config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
         outputs: The directory whose finished runs provide throughputs for the forecast.
     Returns:
-        The exit code. If this process waited for the jobs, it is `EXIT_STOPPED` (75) if a job was stopped, or else 1 if
+        The exit code. If this process waited for the jobs, it is 75 if a job was stopped, or else 1 if
         a job did not succeed. Otherwise it is 0.
     Raises:
         ConfigError: The file, a run or a token cache is invalid, or the folder holds another campaign.
@@ -71,36 +73,49 @@ def run_campaign(
     definition, folder, on, candidates, stages = configure_campaign(
         file, [text for text in overrides if text != ACCEPT_OVERRIDE], outputs=outputs, folder=folder, on=on
     )
-    cluster = load_cluster(on)
-    num_jobs = {stage: definition.max_runs(stage) for stage in definition.stages}
-    device = predict_device(is_local=cluster.is_local, gpus=stages[0].resources.num_gpus)
-    stage_forecasts = forecast_stages(
-        num_jobs,
-        candidates,
-        user_rates=parse_rates(rates),
-        history=read_throughputs(outputs),
-        device=device,
-        stages=stages,
-    )
+    accept = ACCEPT_OVERRIDE in overrides
+    workload = describe_workload(definition, candidates, stages, on=on, outputs=outputs, accept=accept)
+    stage_forecasts = workload.forecast(rates)
     show = print if dry_run else logger.info  # the forecast is the result of a dry run
     show(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}")
     for line in format_race_forecast(
         definition, stage_forecasts, gpus={stage.name: stage.resources.num_gpus or 0 for stage in stages}
     ):
         show(line)
-    rejections = cluster.check_stages(stages)
-    data_errors = check_data([run for runs in candidates.values() for run in runs])
     if dry_run:
         print(_format_dry_run(definition, stages, candidates, folder))
-        for line in (*rejections, *data_errors):
+        for line in workload.rehearse():
             print(f"would be rejected: {line}")
         return 0
-    if rejections or data_errors:
-        raise ConfigError(*rejections, *data_errors)
+    workload.require_valid()
     if (folder / DEFINITION_FILE).is_file():
-        _resolve_code_changes(open_campaign(folder), accept=ACCEPT_OVERRIDE in overrides)
-    campaign = set_up_campaign(definition, candidates, folder, on=on)
-    return _submit_and_wait(campaign, cluster)
+        _prepare_runs(open_campaign(folder), accept=accept)
+    return _submit_and_wait(set_up_campaign(definition, candidates, folder, on=on), load_cluster(on))
+
+
+def describe_workload(
+    definition: CampaignDefinition,
+    candidates: Mapping[str, Sequence[CandidateRun]],
+    stages: Sequence[Stage],
+    *,
+    on: str,
+    outputs: Path = OUTPUTS_DIR,
+    accept: bool = False,
+) -> Workload:
+    """Describe a campaign for the checks and the forecast. `accept` accepts edits of the user's code."""
+
+    def apply_policy(run: CandidateRun) -> CandidateRun:
+        config = cast("Any", run.config)
+        return replace(run, config=replace(config, run=replace(config.run, code_change="accept"))) if accept else run
+
+    return Workload(
+        runs={stage: [apply_policy(run) for run in runs] for stage, runs in candidates.items()},
+        max_runs={stage: definition.max_runs(stage) for stage in definition.stages},
+        outputs=outputs,
+        cluster=on,
+        stages=stages,
+        restart_hint=RESTART_HINT,
+    )
 
 
 def show_status(folder: Path) -> int:
@@ -131,30 +146,39 @@ def cancel(folder: Path) -> int:
 
 
 def resume(folder: Path, overrides: Sequence[str] = ()) -> int:
-    """Resubmit the failed, stopped and cancelled jobs, and return an exit code as `run_campaign` does."""
+    """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does."""
     if unknown := [text for text in overrides if text != ACCEPT_OVERRIDE]:
         raise ConfigError(f"{unknown[0]}: resume takes only {ACCEPT_OVERRIDE}. Remove it.")
     campaign = open_campaign(folder)
-    cluster = load_cluster(campaign.on)
-    _resolve_code_changes(campaign, accept=bool(overrides))
-    return _submit_and_wait(campaign, cluster)
+    _prepare_runs(campaign, accept=bool(overrides))
+    return _submit_and_wait(campaign, load_cluster(campaign.on))
 
 
-def _resolve_code_changes(campaign: Campaign, *, accept: bool) -> None:
-    """Check that the user's code is that of the existing runs, and then let the jobs train with it."""
+def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
+    """Check the planned runs with their stored configs, apply accepted edits, and reopen the jobs of deleted runs."""
     folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
-    runs = {
-        stage: [
-            (load_config(folder / run.config, [policy]), folder / run.run)
-            for run in read_candidates(folder, stage)
-            if re.search("class_path|_target_", read_text(folder / run.config))  # faster than validating every config
-        ]
-        for stage in campaign.definition.stages
-    }
-    hint = "or start again in another --folder (promotions compare all runs)"
-    resolve_code_changes((run for stage_runs in runs.values() for run in stage_runs), restart_hint=hint)
-    for stage, stage_runs in runs.items():
-        store_code_digests(stage_folder(folder, stage), [config for config, _ in stage_runs])
+
+    def load(run: PlannedRun) -> Job:
+        location = [format_override("run.output_dir", str((folder / run.run).parent))]  # the campaign may have moved
+        return Job(0, tuple(run.overrides), run.label, load_config(folder / run.config, [policy, *location]))
+
+    stages = build_stages(campaign.definition, on=campaign.on)
+    planned = {stage.name: [load(run) for run in read_plan(folder, stage.name) or ()] for stage in stages}
+    workload = Workload(runs=planned, outputs=folder, cluster=campaign.on, stages=stages, restart_hint=RESTART_HINT)
+    workload.require_valid()
+
+    def is_current(name: str, slot: int, state: JobState) -> bool:
+        return slot >= len(planned[name]) or workload.states[name][slot].ended_as(state)  # a selection has no run
+
+    for stage in stages:
+        for run_state in workload.states[stage.name]:
+            prepare_folder(run_state)
+        reopen_jobs(folder, stage, load_cluster(campaign.on), partial(is_current, stage.name))
+    for name in campaign.definition.stages:  # let the jobs train with the current code
+        files = [folder / run.config for run in read_candidates(folder, name)]
+        # Searching the text is faster than validating every config.
+        custom = [load_config(file) for file in files if re.search("class_path|_target_", read_text(file))]
+        store_code_digests(stage_folder(folder, name), custom)
 
 
 def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
@@ -168,8 +192,7 @@ def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
         return 0
     print(format_rankings(read_results(campaign)))
     logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
-    states = {status.state for status in statuses}
-    return EXIT_STOPPED if "stopped" in states else int(not states <= set(SUCCESSFUL_STATES))
+    return report_outcomes([(f"{status.stage} {status.slot}", read_outcome(folder, status)) for status in statuses])
 
 
 def _format_dry_run(

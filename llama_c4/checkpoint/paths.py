@@ -21,6 +21,8 @@ CONFIG_FILE = "config.yaml"
 HYDRA_FILE = "hydra.yaml"
 STATUS_FILE = "status.json"
 METRICS_FILE = "metrics.jsonl"
+RESULT_FILE, BEST_FILE = "result.json", "best.json"
+ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE = "environment.json", "lineage.jsonl", "run.log"
 STATE_FILE = "state.pt"
 TOKENIZER_FILE, TOKENIZER_INFO_FILE = "tokenizer.json", "tokenizer_info.json"
 
@@ -34,6 +36,12 @@ STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_F
 """Folders with one file per measured update, named `update_00000123.*`."""
 RECORD_NAMES = (*dict.fromkeys(folder.parts[0] for folder in STEP_FOLDERS), METRICS_FILE)
 """The files and folders that grow during training. An attempt truncates them to the checkpoint that it loads."""
+RUN_NAMES = frozenset({
+    *(CONFIG_FILE, STATUS_FILE, RESULT_FILE, BEST_FILE, ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE, *RECORD_NAMES),
+    *(FINAL_FILE, TRUNK_FILE, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, "trunk.json", "origin.json", "conventions.json"),
+    *(".lock", "code", "evaluations.jsonl", "other_caches", "samples.json", "tasks", "validation_sums", "wandb.json"),
+})  # fmt: skip
+"""Every file and folder that belongs to the run itself, so that no Hydra output may take its name."""
 PROBE_SET_PATTERN = "probe_set_*.safetensors"
 """Glob pattern of the probe sets, next to `SCALARS_FILE`: fixed samples of sequences for measuring dynamics."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
@@ -69,7 +77,7 @@ def find_run_folder(path: Path) -> Path | None:
 
 def find_enclosing_run(file: Path) -> Path | None:
     """Return the run folder or export that contains a file, directly or through a link, or None."""
-    markers = (CONFIG_FILE, VERSIONS_FILE, STATUS_FILE, FINAL_FILE, WEIGHTS_FILE, "result.json")
+    markers = (CONFIG_FILE, VERSIONS_FILE, STATUS_FILE, FINAL_FILE, WEIGHTS_FILE, RESULT_FILE)
     installations = (Path(sys.prefix), Path(sys.base_prefix), PACKAGE_DIR)
     for location in (file.absolute(), file.resolve()):
         for folder in () if any(map(location.is_relative_to, installations)) else location.parents:
@@ -92,7 +100,7 @@ def find_standalone_weights(path: Path) -> Path | None:
 def is_hydra_output(folder: Path) -> bool:
     """Check whether a folder is a `hydra.output_subdir`. Such a folder has a config.yaml but is not a run folder."""
     # Unlike Path.exists, os.access does not raise for a folder without search permission.
-    names = {name for name in (HYDRA_FILE, "overrides.yaml", "metrics.jsonl") if os.access(folder / name, os.F_OK)}
+    names = {name for name in (HYDRA_FILE, "overrides.yaml", METRICS_FILE) if os.access(folder / name, os.F_OK)}
     return names == {HYDRA_FILE, "overrides.yaml"}
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -82,11 +81,7 @@ class CheckpointLoader:
         if any(self._try_load(path, checkpoint) for path, checkpoint in self._iter_latest_first()):
             return True
         if self._corrupt:
-            listed = "".join(f"\n  {error}" for error in self._corrupt.values())
-            raise CheckpointError(
-                f"{self._dir}: all checkpoints are corrupt:{listed}\n"
-                "Move them away to train from scratch, or choose another run.name."
-            )
+            raise _build_corruption_error(self._dir, self._corrupt.values())
         return False
 
     def load_at(self, position: Position) -> bool:
@@ -182,10 +177,29 @@ class CheckpointLoader:
         )
 
 
-def index_checkpoints(run_dir: Path) -> dict[Position, Path]:
+def read_latest_header(run_dir: Path) -> tuple[Path, CheckpointHeader, Position]:
+    """Read the metadata of a run's latest checkpoint, without its tensors. Raises CheckpointError if all is corrupt."""
+    errors: list[str] = []
+    if not (paths := index_checkpoints(run_dir, on_corrupt=errors.append)):
+        raise _build_corruption_error(run_dir, errors)
+    position, path = max(paths.items())
+    return path, CheckpointHeader.from_json(read_index(path).header, file=str(path)), position
+
+
+def _build_corruption_error(run_dir: Path, errors: Collection[str]) -> CheckpointError:
+    listed = "".join(f"\n  {error}" for error in errors)
+    return CheckpointError(
+        f"{run_dir}: all checkpoints are corrupt:{listed}\n"
+        "Move them away to train from scratch, or choose another run.name."
+    )
+
+
+def index_checkpoints(run_dir: Path, on_corrupt: Callable[[str], None] = lambda error: None) -> dict[Position, Path]:
     """Map the position of each checkpoint in a run folder to its file, skipping files with corrupt metadata."""
     paths = {}
     for path in list_checkpoints(run_dir):
-        with suppress(CorruptCheckpointError):
+        try:
             paths[Position.from_json(read_index(path).progress, file=str(path))] = path
+        except CorruptCheckpointError as error:
+            on_corrupt(str(error))
     return paths

@@ -14,8 +14,7 @@
     best.json          the best periodic validation result
     final.pt, checkpoints/, rescue/    checkpoints (store.py)
 
-An attempt is one start or resumption of the run. A run's recipe is the set of settings that affect its result, and its
-budget is the number of tokens to train on. Machine settings affect only hardware and speed.
+An attempt is one start or resumption of the run. `run.state` decides what a command does with an existing folder.
 
 Every file is written atomically or line by line, so the same command can resume a run that was killed at any point.
 Does not import torch.
@@ -27,20 +26,21 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.paths import (
+    BEST_FILE,
     CHECKPOINTS_FOLDER,
     CONFIG_FILE,
+    ENVIRONMENT_FILE,
+    LINEAGE_FILE,
     RECORD_NAMES,
     RECOVERY_FOLDER,
+    RESULT_FILE,
     STATUS_FILE,
-    TRUNK_FILE,
     is_hydra_output,
-    list_checkpoints,
 )
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import current_timestamp, format_count
@@ -58,12 +58,7 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, read_holder
 
 logger = get_logger(__name__)
 
-RunState = Literal["starting", "training", "evaluating", "finished", "interrupted", "failed", "diverged"]
-
-RESULT_FILE = "result.json"
-BEST_FILE = "best.json"
-ENVIRONMENT_FILE = "environment.json"
-LINEAGE_FILE = "lineage.jsonl"
+Status = Literal["starting", "training", "evaluating", "finished", "interrupted", "failed", "diverged"]
 
 ACCEPTED_KEY = "accepted_code_change"
 """Marks a line of lineage.jsonl that records an accepted edit of user code instead of an attempt."""
@@ -78,47 +73,27 @@ class RunFolder:
     Attributes:
         run_id: Twelve hex digits, shared by all attempts of the run.
         is_new: True if the folder held no run before.
-        is_finished: True if the same run has already finished here; see result.json.
         user_code: Key → digest of the code of each custom target in this attempt, for lineage.jsonl.
     """
 
-    def __init__(self, path: Path, *, lock: FolderLock, run_id: str, is_new: bool, is_finished: bool) -> None:
+    def __init__(self, path: Path, *, lock: FolderLock, run_id: str, is_new: bool) -> None:
         """Wrap a folder that is already locked. Call `RunFolder.claim` instead of this constructor."""
         self.path = path
         self.run_id = run_id
         self.is_new = is_new
-        self.is_finished = is_finished
         self.user_code: Mapping[str, str] = {}
         self._lock = lock
         self._last_status: tuple[str, float] = ("", 0.0)
 
     @classmethod
-    def claim(
-        cls,
-        path: Path,
-        *,
-        config_yaml: str,
-        differences: Callable[[Path], Sequence[str]],
-        on_finished: Literal["refuse", "skip", "restart"],
-        extend: bool = False,
-        can_extend: Callable[[Path], bool] = lambda saved: False,
-    ) -> RunFolder:
+    def claim(cls, path: Path, *, config_yaml: str) -> RunFolder:
         """Lock the folder for this process, creating it if necessary, and remove leftover temporary files.
 
         Args:
             config_yaml: The resolved config, written if the folder is new. A resumed folder keeps its config until
                 `record_start`.
-            differences: Given the path of a config.yaml, lists the recipe settings that differ from this run's, each as
-                "key: saved → requested".
-            on_finished: The policy for a finished run. If the same run has finished, `refuse` raises an error, and
-                `skip` sets `is_finished` and changes nothing. `restart` moves any finished run to NAME.old-1,
-                NAME.old-2, … and starts in an empty folder.
-            extend: Resume with a larger token budget, whether or not the run has finished.
-            can_extend: Given the path of a config.yaml, checks whether that run could be extended. Used only to suggest
-                `training.extend` in error messages.
         Raises:
-            CheckpointError: The folder is in use, is not a run folder, cannot be created or has a different recipe, or
-                the run has finished and `on_finished` is `refuse`.
+            CheckpointError: The folder is in use, is not a run folder or cannot be created.
         """
         check_usable(path)
         try:
@@ -127,35 +102,18 @@ class RunFolder:
             raise CheckpointError(_describe_mkdir_error(path, error)) from error
         lock = FolderLock(path)
         try:
-            if not (path / CONFIG_FILE).exists():
-                return cls._create(path, lock, config_yaml)
-            is_finished = check_same_run(
-                path, differences, on_finished=on_finished, extend=extend, can_extend=can_extend
-            )
-            if is_finished and on_finished == "restart":
-                moved = move_aside(path, label=OLD_LABEL)
-                logger.info(f"{path}: moved the finished run to {moved}")
-            else:
-                if not is_finished:
-                    _remove_temp_files(path)
-                run_id = read_status(path)["run_id"]
-                return cls(path, lock=lock, run_id=run_id, is_new=False, is_finished=is_finished)
+            for subfolder in (path, path / RECOVERY_FOLDER, path / CHECKPOINTS_FOLDER):
+                remove_temp_files(subfolder)
+            if (path / CONFIG_FILE).exists():
+                return cls(path, lock=lock, run_id=read_status(path)["run_id"], is_new=False)
+            sync_folder(path.parent)
+            folder = cls(path, lock=lock, run_id=secrets.token_hex(6), is_new=True)
+            folder.write_status("starting", update=0, targets=0, total_targets=None)
+            write_text(path / CONFIG_FILE, config_yaml)  # last, so that its presence implies a status.json
+            return folder
         except BaseException:
             lock.release()
             raise
-        # The lock file moved with the old folder, so the path must be claimed again; another process may get it first.
-        lock.release()
-        return cls.claim(path, config_yaml=config_yaml, differences=differences, on_finished=on_finished, extend=extend)
-
-    @classmethod
-    def _create(cls, path: Path, lock: FolderLock, config_yaml: str) -> RunFolder:
-        """Initialize a new run folder. config.yaml is written last, so its presence implies a status.json."""
-        sync_folder(path.parent)
-        _remove_temp_files(path)
-        folder = cls(path, lock=lock, run_id=secrets.token_hex(6), is_new=True, is_finished=False)
-        folder.write_status("starting", update=0, targets=0, total_targets=None)
-        write_text(path / CONFIG_FILE, config_yaml)
-        return folder
 
     def __enter__(self) -> RunFolder:
         return self
@@ -226,7 +184,7 @@ class RunFolder:
         append_json_line(self.path / LINEAGE_FILE, line)
 
     def write_status(
-        self, state: RunState, *, update: int, targets: int, total_targets: int | None, message: str = ""
+        self, state: Status, *, update: int, targets: int, total_targets: int | None, message: str = ""
     ) -> None:
         """Write status.json. An unchanged state is written at most every two seconds.
 
@@ -276,14 +234,6 @@ class RunFolder:
             write_json(self.path / BEST_FILE, best)
 
 
-def log_already_finished(path: Path) -> None:
-    """Log that a run has already finished. Raises CheckpointError if its result.json is missing or corrupt."""
-    loss = read_json(path / RESULT_FILE).get("loss")
-    hint = "; run `llama-c4 evaluate` to get one" if list_checkpoints(path) else ""
-    outcome = f"without a final evaluation{hint}" if loss is None else f"loss {loss:.4f}"
-    logger.info(f"{path}: already finished ({outcome}); nothing to do")
-
-
 def read_status(path: Path) -> dict[str, Any]:
     """Read a run folder's status.json. Raises CheckpointError if it is missing or corrupt."""
     status = read_json(path / STATUS_FILE)
@@ -293,37 +243,6 @@ def read_status(path: Path) -> dict[str, Any]:
             "restore the original."
         )
     return status
-
-
-def check_same_run(
-    path: Path,
-    differences: Callable[[Path], Sequence[str]],
-    *,
-    on_finished: Literal["refuse", "skip", "restart"],
-    extend: bool,
-    can_extend: Callable[[Path], bool],
-) -> bool:
-    """Check that a folder holds the requested run, without modifying it. See `RunFolder.claim` for the arguments.
-
-    Returns:
-        True if the run has finished.
-    Raises:
-        CheckpointError: The recipe differs, the run has finished and `on_finished` is `refuse`, or there is no
-            checkpoint to extend.
-    """
-    was_finished = read_status(path)["state"] == "finished"
-    if was_finished and on_finished == "restart" and not extend:
-        return True
-    is_extended = _check_recipe(path, differences(path / CONFIG_FILE), extend=extend, can_extend=can_extend)
-    if was_finished and is_extended and not list_checkpoints(path):
-        raise CheckpointError(
-            f"training.extend=true: {path} has finished, but has no checkpoint to extend. Restore its final.pt, or "
-            "choose another run.name to train from the beginning."
-        )
-    is_finished = was_finished and not is_extended
-    if is_finished and on_finished == "refuse":
-        raise CheckpointError(_describe_finished_run(path))
-    return is_finished
 
 
 def check_usable(path: Path) -> None:
@@ -354,53 +273,3 @@ def check_usable(path: Path) -> None:
 
 def _describe_mkdir_error(path: Path, error: OSError) -> str:
     return f"{path} cannot be created ({error.strerror or error}); choose another run.output_dir"
-
-
-def _check_recipe(path: Path, differences: Sequence[str], *, extend: bool, can_extend: Callable[[Path], bool]) -> bool:
-    """Return True if only the budget differs and `extend` allows it. Raise CheckpointError for other differences."""
-    if not differences:
-        return False
-    non_budget = [entry for entry in differences if entry.split(":")[0] not in BUDGET_KEYS]
-    if extend and not non_budget:
-        return True
-    listed = "".join(f"\n  {entry}" for entry in differences)
-    hint = (
-        ""
-        if non_budget or not can_extend(path / CONFIG_FILE)
-        else ", or set training.extend=true to resume with the larger budget"
-    )
-    if non_budget or not hint:
-        hint += _format_branch_hint(path, differences)
-    raise CheckpointError(
-        f"{path} holds a run with a different recipe (saved → requested):{listed}\n"
-        f"Revert these settings, or choose another run.name{hint}"
-    )
-
-
-def _format_branch_hint(path: Path, differences: Sequence[str]) -> str:
-    """Suggest a branch, if the run has a checkpoint and its model and source are unchanged."""
-    if not list_checkpoints(path) or any(
-        entry.startswith(("model.", "training.source_digest")) for entry in differences
-    ):
-        return ""
-    advice = f"with these settings, start a new run with training.branch_from={path}"
-    if not any(entry.startswith(("lr_schedule.", *BUDGET_KEYS)) for entry in differences):
-        return f". To continue from its checkpoint {advice}"
-    if (path / TRUNK_FILE).is_file():
-        return f". To continue from before its learning-rate decay {advice}/{TRUNK_FILE}"
-    return (
-        f". To continue from its checkpoint {advice} (if its learning rate has decayed, that may raise it again, "
-        "unless you name a checkpoint from before the decay)"
-    )
-
-
-def _describe_finished_run(path: Path) -> str:
-    return (
-        f"{path} holds the same run, already finished; set run.on_finished=skip to accept its result, "
-        f"run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
-    )
-
-
-def _remove_temp_files(path: Path) -> None:
-    for folder in (path, path / RECOVERY_FOLDER, path / CHECKPOINTS_FOLDER):
-        remove_temp_files(folder)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -107,7 +108,7 @@ def _run_as_jobs(
     merge_units: list[WorkUnit] = []
     for path in paths:
         # `shares` validates each checkpoint and lists its work items: a measurement (`study`) and a `part` of it.
-        for checkpoint, arguments, work_items in shares(
+        for checkpoint, cache_identity, arguments, work_items in shares(
             path,
             settings,
             overrides,
@@ -118,17 +119,15 @@ def _run_as_jobs(
         ):
             if any(unit.reads == checkpoint for unit in merge_units):  # already listed through another path
                 continue
+            build_unit = partial(WorkUnit, reads=checkpoint, digest=cache_identity)
             merge_units.append(
-                WorkUnit(
-                    label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments, reads=checkpoint
-                )
+                build_unit(label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments)
             )
             measure_units += [
-                WorkUnit(
+                build_unit(
                     label=f"{checkpoint}, {item['study']}, {item['part']}",
                     call=f"{SHARES_MODULE}:measure_part",
                     arguments=arguments | item,
-                    reads=checkpoint,
                 )
                 for item in work_items
             ]

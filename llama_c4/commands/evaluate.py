@@ -93,10 +93,13 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
     for path in paths:
         run = open_run(path, run_overrides, local_overrides=local_overrides, trust_code=args.trust_code)
         run.take(args.worker)  # load the weights and build the validator now, to fail before submitting
-        _build_validator(run, open_evaluation_cache(run, cache_overrides)[0])
+        _build_validator(run, cache := open_evaluation_cache(run, cache_overrides)[0])
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
         arguments |= {"trust_code": True} if args.trust_code else {}  # jobs are identified by their arguments
-        units.append(WorkUnit(label=str(run.path), call=f"{__name__}:evaluate", arguments=arguments, reads=run.path))
+        call = f"{__name__}:evaluate"
+        units.append(
+            WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=cache.identity)
+        )
     return run_work(
         {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
     )

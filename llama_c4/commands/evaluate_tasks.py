@@ -160,9 +160,8 @@ def run_tasks(
             continue
         arguments = {"path": str(run.path), "overrides": overrides, "options": asdict(options), "worker": args.worker}
         arguments |= {"trust_code": args.trust_code, "tasks_digest": suite.digest}
-        units.append(
-            WorkUnit(label=str(run.path), call=f"{__name__}:evaluate_tasks", arguments=arguments, reads=run.path)
-        )
+        call, digest = f"{__name__}:evaluate_tasks", run.tokenizer.fingerprint
+        units.append(WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest))
     if launch is None:
         return 0
     return run_work(

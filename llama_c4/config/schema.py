@@ -1204,7 +1204,7 @@ class RunFolderConfig:
     """
     on_finished: Literal["refuse", "skip", "restart"] = observation()
     """Action if this run has already finished: refuse (exit with an error), skip, or restart (rename the old folder and
-    train from scratch).
+    train from scratch). restart also applies to a run that has diverged.
     """
     code_change: Literal["refuse", "accept", "restart"] = observation(before="refuse", default="refuse")
     """Action if the code that a _target_ names has changed since this run started: refuse (exit with an error), accept

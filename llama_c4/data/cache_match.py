@@ -23,6 +23,7 @@ from llama_c4.config.schema import (
     C4Config,
     C4FilesConfig,
     DataConfig,
+    EvaluationConfig,
     FilesConfig,
     HubConfig,
     LlamaConfig,
@@ -74,6 +75,24 @@ def check_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> None
     """
     hint = f"To use the cache unchanged, remove these overrides and pass data.cache_dir={cache.path}. "
     reject_differences(cache, compare_cache(cache, data, vocab_size=vocab_size), hint=hint)
+
+
+def check_evaluation_splits(cache: TokenCache, evaluation: EvaluationConfig, *, context_length: int) -> None:
+    """Raise DataError if the cache has too few tokens for a validation sequence or for the training sample."""
+    split, length = cache.validation, evaluation.context_length or context_length
+    if not split.num_blocks(length):
+        key = "model.context_length" if evaluation.context_length is None else "evaluation.context_length"
+        raise DataError(
+            f"{cache.path}: the validation split has {split.num_tokens} tokens, but one sequence needs "
+            f"{key}={length} tokens plus one. Prepare more data.validation_tokens, or set "
+            f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
+        )
+    num_sampled = evaluation.sampled_train_tokens
+    if num_sampled is not None and num_sampled // context_length > cache.train.num_blocks(context_length):
+        raise DataError(
+            f"evaluation.sampled_train_tokens={num_sampled}: exceeds the {cache.train.num_tokens} training tokens in "
+            f"{cache.path}. Lower it, or prepare more data."
+        )
 
 
 def check_document_token(cache: TokenCache, model: ModelConfig) -> None:

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import numpy as np
 from torch import nn
 
-from llama_c4.config.errors import DataError
 from llama_c4.config.schema import EvaluationConfig
 from llama_c4.data.cache import TokenCache, TokenSplit
+from llama_c4.data.cache_match import check_evaluation_splits
 from llama_c4.data.loading.indexed_blocks import (
     InMemoryBlocks,
     count_blocks_with_remainder,
@@ -62,17 +62,10 @@ class Validator:
         stop_requested: Callable[[], bool] = lambda: False,
     ) -> None:
         split, self.context_length = cache.validation, config.context_length or context_length
-        num_full_sequences = split.num_blocks(self.context_length)
-        if not num_full_sequences:
-            key = "model.context_length" if config.context_length is None else "evaluation.context_length"
-            raise DataError(
-                f"{cache.path}: the validation split has {split.num_tokens} tokens, but one sequence needs "
-                f"{key}={self.context_length} tokens plus one. Prepare more data.validation_tokens, or set "
-                f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
-            )
+        check_evaluation_splits(cache, config, context_length=context_length)
         self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
         self.subset_indices = choose_subset(
-            num_full_sequences, subset_blocks=config.subset_blocks, seed=config.subset_seed
+            split.num_blocks(self.context_length), subset_blocks=config.subset_blocks, seed=config.subset_seed
         )
         self._stop_requested = stop_requested
         self._subset_blocks: InMemoryBlocks | None = None
@@ -109,11 +102,6 @@ class Validator:
 
     def _choose_sample(self, num_tokens: int) -> np.ndarray:
         context_length, sample_blocks = self._train_context_length, self._config.sample_blocks
-        if num_tokens // context_length > self._cache.train.num_blocks(context_length):
-            raise DataError(
-                f"evaluation.sampled_train_tokens={num_tokens}: exceeds the {self._cache.train.num_tokens} training "
-                f"tokens in {self._cache.path}. Lower it, or prepare more data."
-            )
         if sample_blocks is None:
             return choose_midpoint_blocks(num_tokens // context_length, sample_blocks=self._config.subset_blocks)
         return select_evenly_spaced_blocks(num_tokens // context_length, max_blocks=sample_blocks)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses
-from llama_c4.launch.job import begin, perform
+from llama_c4.launch.job import begin, run_job_function
 from llama_c4.launch.local_gpus import check_gpu_requests, list_visible_gpus
 from llama_c4.launch.paths import SlotPaths
 from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
@@ -67,7 +67,7 @@ class DebugCluster:
 
     def _run(self, folder: Path, status: SlotStatus) -> None:
         attempt = begin(folder, status.stage, status.slot, job=None)
-        result = perform(attempt)
+        result = run_job_function(attempt.paths, attempt.submission)
         attempt.write_result(result)
         if result.state == "stopped":
             raise SystemExit(result.exit_code)

@@ -22,7 +22,7 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.allocation import limit_threads, read_allocated_cores
-from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, read_submission, run_job_function, was_cancelled
+from llama_c4.launch.job import Attempt, begin, read_submission, run_job_function, was_cancelled
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import SlotPaths, read_record
 from llama_c4.launch.slurm.requeue import is_preempted, read_restart_count, record_timeout_and_check_limit, requeue
@@ -30,6 +30,7 @@ from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 from llama_c4.runtime.torch_import import fast_torch_import
 from llama_c4.runtime.torchrun_env import share_startup_errors
@@ -40,14 +41,8 @@ ERROR_DELAY_SECONDS = 30.0
 """Time that a failed rank gives rank 0 to record the failure and end the job."""
 
 
-def train_slot(folder: Path, stage: str, slot: int) -> None:
-    """Train or resume the run at index `slot` of the stage's plan.json. A finished run is skipped.
-
-    Raises:
-        SystemExit: A signal or a deadline stopped the run (code 75 or 130).
-        UserError: See `llama_c4.run.train.run_training`.
-        TrainingError: See `llama_c4.run.train.run_training`.
-    """
+def train_slot(folder: Path, stage: str, slot: int) -> int:
+    """Train the run at index `slot` of the stage's plan.json; see `run_training` for the exit code and the errors."""
     from llama_c4.launch.stored_jobs import load_job
     from llama_c4.run.hydra.job import run_hydra_job
 
@@ -74,11 +69,9 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
 
             from llama_c4.run.train import run_training
 
-        return run_training(job.config)
+        return run_training(job.config, in_sweep=True)
 
-    exit_code = run_hydra_job(job, train)
-    if exit_code:
-        raise SystemExit(exit_code)
+    return run_hydra_job(job, train)
 
 
 def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
@@ -105,11 +98,12 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     attempt = begin(Path(folder), stage, slot, job=task_id)
     _log_attempt(attempt)
     restarts, max_restarts = read_restart_count(os.environ), attempt.submission.resources.restarts or 0
-    # `perform` runs the job's function.
-    result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
+    result = (
+        _fail_at_restart_limit(restarts) if restarts > max_restarts else run_job_function(paths, attempt.submission)
+    )
     if submission.resources.num_tasks > 1 and result.state == "failed" and is_preempted(task_id):
         # A preemption can kill or delay a rank that is still starting. A real error recurs in the next attempt.
-        result = AttemptResult("stopped", f"preempted: {result.reason}", EXIT_STOPPED)
+        result = JobOutcome("stopped", f"preempted: {result.reason}", EXIT_STOPPED)
     attempt.write_result(result)
     if result.state == "stopped":
         result = _requeue_or_fail(attempt, result, task_id, restarts=restarts, max_restarts=max_restarts)
@@ -149,8 +143,8 @@ def _has_state(paths: SlotPaths, job_id: str, states: Sequence[str]) -> bool:
 
 
 def _requeue_or_fail(
-    attempt: Attempt, result: AttemptResult, job_id: str, *, restarts: int, max_restarts: int
-) -> AttemptResult:
+    attempt: Attempt, result: JobOutcome, job_id: str, *, restarts: int, max_restarts: int
+) -> JobOutcome:
     """Requeue a job that is recorded as `stopped`. If it cannot be requeued, record it as failed."""
     if restarts >= max_restarts:
         failure = _fail_at_restart_limit(restarts)
@@ -159,15 +153,15 @@ def _requeue_or_fail(
         if not reason:
             logger.info("SLURM will restart this job unless it is cancelled")
             return result
-        failure = AttemptResult("failed", reason, result.exit_code)
+        failure = JobOutcome("failed", reason, result.exit_code)
     attempt.write_result(failure)
     logger.error(failure.reason)
     return failure
 
 
-def _fail_at_restart_limit(restarts: int) -> AttemptResult:
+def _fail_at_restart_limit(restarts: int) -> JobOutcome:
     reason = f"restarted {restarts} times, the limit set by hydra.launcher.restarts; run the same command to resume"
-    return AttemptResult("failed", reason, EXIT_STOPPED)
+    return JobOutcome("failed", reason, EXIT_STOPPED)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -189,7 +183,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     _catch_stop_signals()
     attempt = begin(args.folder, args.stage, args.slot, job=None, device=args.device)
     _log_attempt(attempt)
-    result = perform(attempt)
+    result = run_job_function(paths, attempt.submission)
     attempt.write_result(result)
     _exit_with(result)
 
@@ -220,7 +214,7 @@ def _log_attempt(attempt: Attempt) -> None:
     )
 
 
-def _exit_with(result: AttemptResult) -> None:
+def _exit_with(result: JobOutcome) -> None:
     sys.stdout.flush()
     if result.exit_code:
         raise SystemExit(result.exit_code)

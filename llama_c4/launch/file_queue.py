@@ -19,8 +19,9 @@ from llama_c4.launch.manifest import (
     record_submitting,
 )
 from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, read_record, write_record
-from llama_c4.launch.stages import DONE_STATES, SlotState, SlotStatus, Stage
+from llama_c4.launch.stages import DONE_STATES, SlotStatus, Stage
 from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.runtime.outcome import JobState
 
 IsAlive = Callable[[SlotPaths], bool]
 
@@ -66,7 +67,7 @@ def _read_status(
     submission, record = find_latest_submission(submissions, stage, slot), read_record(paths)
     if record is None or submission is None:
         return SlotStatus(stage=stage, slot=slot, state="pending")
-    state: SlotState = record.state
+    state: JobState = record.state
     reason = record.reason
     if is_alive(paths):
         state, reason = "running", ""
@@ -82,7 +83,7 @@ def _read_status(
     return SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=record.starts, reason=reason)
 
 
-def end_pending_job(folder: Path, status: SlotStatus, state: SlotState, reason: str) -> None:
+def end_pending_job(folder: Path, status: SlotStatus, state: JobState, reason: str) -> None:
     """Record the final state of a pending job that will not run."""
     paths = SlotPaths(folder, status.stage, status.slot)
     submission = find_latest_submission(read_manifest(folder), status.stage, status.slot)
@@ -91,7 +92,7 @@ def end_pending_job(folder: Path, status: SlotStatus, state: SlotState, reason: 
         write_record(paths, record)
 
 
-def set_final_state(folder: Path, status: SlotStatus, state: SlotState, reason: str) -> None:
+def set_final_state(folder: Path, status: SlotStatus, state: JobState, reason: str) -> None:
     """Overwrite the state and reason in a job's existing record."""
     paths = SlotPaths(folder, status.stage, status.slot)
     record = read_record(paths)

@@ -13,31 +13,20 @@ import os
 import signal
 import socket
 import threading
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
+from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import SlotPaths, SlotRecord, count_planned_slots, read_record, write_record
-from llama_c4.launch.stages import SlotState
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
-from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, STOP_EXIT_CODES
+from llama_c4.runtime.outcome import JobOutcome, run_job
 
 logger = get_logger(__name__)
-
-
-@dataclass(frozen=True)
-class AttemptResult:
-    """The final state of an attempt, the reason for it, and the process's exit code."""
-
-    state: SlotState
-    reason: str = ""
-    exit_code: int = 0
 
 
 @dataclass(frozen=True)
@@ -52,7 +41,7 @@ class Attempt:
     submission: Submission
     record: SlotRecord
 
-    def write_result(self, result: AttemptResult) -> None:
+    def write_result(self, result: JobOutcome) -> None:
         """Write the attempt's result to the job's record."""
         write_record(self.paths, dataclasses.replace(self.record, state=result.state, reason=result.reason))
 
@@ -102,57 +91,29 @@ def was_cancelled(paths: SlotPaths) -> bool:
     return is_current and record is not None and record.state == "cancelled"
 
 
-def perform(start: Attempt) -> AttemptResult:
-    """Run the attempt that `begin` returned; see `run_job_function`."""
-    return run_job_function(start.paths, start.submission)
+def run_job_function(paths: SlotPaths, submission: Submission) -> JobOutcome:
+    """Run the job's function without writing its record. Exceptions are logged and become the outcome."""
+    is_needed = True
 
-
-def run_job_function(paths: SlotPaths, submission: Submission) -> AttemptResult:
-    """Run the job's function without writing its record. Exceptions are logged and converted to a result."""
-    try:
+    def run() -> int | None:
+        nonlocal is_needed
         num_planned = count_planned_slots(paths)
-        if num_planned is not None and paths.slot >= num_planned:
-            return AttemptResult("skipped", "not needed: the stage's plan has fewer runs")
-        rejection = check_code_version(submission)
-        if rejection:
-            logger.error(rejection)
-            return AttemptResult("failed", rejection, UserError.exit_code)
+        if not (is_needed := num_planned is None or paths.slot < num_planned):
+            return None
+        check_code_version(submission)
         if minutes := submission.resources.timeout_min:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [submission])
             timer.daemon = True
             timer.start()
-        import_function(submission.call)(paths.folder, paths.stage, paths.slot)
-    except SystemExit as stop:
-        return _interpret_exit_code(stop.code)
-    except KeyboardInterrupt:
-        return AttemptResult("stopped", "interrupted", EXIT_INTERRUPTED)
-    except DivergedError as error:
-        logger.error(str(error))
-        return AttemptResult("diverged", str(error), error.exit_code)
-    except (UserError, TrainingError) as error:
-        logger.error(str(error))
-        return AttemptResult("failed", str(error), error.exit_code)
-    except Exception as error:  # a job's record must report any crash
-        traceback.print_exc()
-        return AttemptResult("failed", f"{type(error).__name__}: {error}", 1)
-    return AttemptResult("succeeded")
+        return import_function(submission.call)(paths.folder, paths.stage, paths.slot)
+
+    outcome = run_job(run)
+    return outcome if is_needed else JobOutcome("skipped", "not needed: the stage's plan has fewer runs")
 
 
 def _stop_at_time_limit(submission: Submission) -> None:
     logger.info(f"{submission.resources.describe('timeout_min')}: time limit reached")
     os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _interpret_exit_code(exit_code: object) -> AttemptResult:
-    if exit_code in STOP_EXIT_CODES:
-        return AttemptResult(
-            "stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", int(str(exit_code))
-        )
-    if exit_code in (None, 0):
-        return AttemptResult("succeeded")
-    return AttemptResult(
-        "failed", f"exit code {exit_code}", exit_code if isinstance(exit_code, int) and 0 < exit_code < 256 else 1
-    )
 
 
 def import_function(call: str) -> Callable[..., Any]:
@@ -162,17 +123,12 @@ def import_function(call: str) -> Callable[..., Any]:
     return function
 
 
-def check_code_version(submission: Submission) -> str:
-    """Compare the hash of the source code with the hash at submission (`submission.code`).
-
-    Returns:
-        An error message if the hashes differ and the launcher setting `code_change` is `refuse`; otherwise "".
-    """
+def check_code_version(submission: Submission) -> None:
+    """Raise UserError if the source code has changed since submission and the setting `code_change` is `refuse`."""
     if compute_source_sha256() == submission.code:
-        return ""
+        return
     message = f"the llama_c4 source code has changed since {submission.name} was submitted"
     if submission.resources.code_change == "refuse":
         setting = submission.resources.describe("code_change")
-        return f"{message} ({setting}). Restore the code, or run the same command to resume with the new code"
+        raise UserError(f"{message} ({setting}). Restore the code, or run the same command to resume with the new code")
     logger.info(f"{message}; continuing with the current code")
-    return ""

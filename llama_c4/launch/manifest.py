@@ -45,6 +45,7 @@ class Submission:
         slurm_cluster: The target cluster on a multi-cluster site; None means the submitting machine's cluster.
         job: The scheduler's job id, once submitted.
         cancelled: The indices of the jobs that the user cancelled.
+        reopened: The indices of the jobs that ended, but whose work must be done again. They count as never submitted.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Submission:
     slurm_cluster: str | None = None
     job: str | None = None
     cancelled: frozenset[int] = frozenset()
+    reopened: frozenset[int] = frozenset()
 
     def format_job_id(self, slot: int) -> str | None:
         """Return the scheduler's id of one job. A single job is not an array, so its id has no task suffix."""
@@ -118,12 +120,12 @@ def create_submission(
 
 def record_submitting(folder: Path, submission: Submission) -> None:
     """Append the line that precedes a submission."""
-    fields = {k: v for k, v in _to_dict(submission).items() if k not in ("step", "job", "cancelled")}
+    fields = {k: v for k, v in _to_dict(submission).items() if k not in ("step", "job", "cancelled", "reopened")}
     append_json_line(folder / JOB_MANIFEST_FILE, {"event": "submitting", "time": current_timestamp(), **fields})
 
 
 def record_event(folder: Path, event: str, submission: Submission, **details: Any) -> None:
-    """Append an event: `submitted` (with `job`), `abandoned` (with `reason`), `deferred`, `cancelled` (`slots`)."""
+    """Append an event: `submitted` (`job`), `abandoned` (`reason`), `deferred`, `cancelled` or `reopened` (`slots`)."""
     append_json_line(
         folder / JOB_MANIFEST_FILE, {"event": event, "time": current_timestamp(), "name": submission.name, **details}
     )
@@ -164,8 +166,8 @@ def _apply_event(line: dict[str, Any], submissions: dict[str, Submission]) -> No
         )
         return
     submission = submissions[line["name"]]
-    if event == "cancelled":
-        updated = dataclasses.replace(submission, cancelled=submission.cancelled | set(line["slots"]))
+    if event in ("cancelled", "reopened"):
+        updated = dataclasses.replace(submission, **{event: getattr(submission, event) | set(line["slots"])})
     else:
         updated = dataclasses.replace(submission, step=event, job=line.get("job", submission.job))
     submissions[line["name"]] = updated
@@ -177,9 +179,9 @@ def count_submitted(folder: Path) -> int:
 
 
 def find_latest_submission(submissions: Iterable[Submission], stage: str, slot: int) -> Submission | None:
-    """Return a job's latest submission that was not abandoned, or None."""
+    """Return a job's latest submission that was not abandoned, or None if there is none or the job was reopened."""
     matches = [s for s in submissions if s.stage == stage and slot in s.slots and s.step != "abandoned"]
-    return matches[-1] if matches else None
+    return matches[-1] if matches and slot not in matches[-1].reopened else None
 
 
 def list_submitted_stages(submissions: Iterable[Submission]) -> list[Stage]:

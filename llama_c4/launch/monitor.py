@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from llama_c4.config.formatting import format_count, quote_path
-from llama_c4.launch.manifest import count_submitted, find_latest_submission, read_manifest
+from llama_c4.launch.manifest import count_submitted, find_latest_submission, read_manifest, record_event
+from llama_c4.launch.paths import SlotPaths
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS
-from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES, Cluster, SlotStatus, Stage
+from llama_c4.launch.stages import TERMINAL_STATES, Cluster, SlotStatus, Stage
 from llama_c4.log import get_logger
-from llama_c4.runtime.stop_signals import EXIT_STOPPED
+from llama_c4.runtime.outcome import JobOutcome, JobState
 
 logger = get_logger(__name__)
 
@@ -75,14 +76,28 @@ def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Seq
     return list(outdated)
 
 
-def collect_outcome(statuses: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
-    """Return the exit code (0, 1 if a job failed, or 75 if a job was stopped) and the statuses of the failed jobs."""
-    unsuccessful = [status for status in statuses if status.state not in SUCCESSFUL_STATES]
-    stopped = [status for status in unsuccessful if status.state == "stopped"]
-    failed = [status for status in unsuccessful if status.state != "stopped"]
-    if stopped:
-        logger.error(f"{summarize_states(stopped)}; run the same command to resume")
-    return (EXIT_STOPPED if stopped else 1 if failed else 0), failed
+def reopen_jobs(folder: Path, stage: Stage, cluster: Cluster, is_current: Callable[[int, JobState], bool]) -> None:
+    """Let the next submission repeat the jobs that are done, but whose work has since been deleted or changed.
+
+    Args:
+        is_current: Given a job's index and recorded state, checks from its output whether that state still holds.
+    """
+    if not (submissions := read_manifest(folder)):
+        return
+    for status in cluster.read_statuses(folder, [stage]):
+        submission = find_latest_submission(submissions, stage.name, status.slot)
+        if (
+            submission is not None
+            and status.state in ("succeeded", "diverged")
+            and not is_current(status.slot, status.state)
+        ):
+            record_event(folder, "reopened", submission, slots=[status.slot])
+
+
+def read_outcome(folder: Path, status: SlotStatus) -> JobOutcome:
+    """Return the outcome of a job that is no longer awaited, with the path of its log."""
+    log = SlotPaths(folder, status.stage, status.slot).log
+    return status.outcome._replace(reason=f"{status.reason}; see {log}") if log.exists() else status.outcome
 
 
 def summarize_states(statuses: Sequence[SlotStatus]) -> str:

@@ -11,8 +11,8 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.stages import SlotState
 from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.runtime.outcome import JobState
 
 JOB_MANIFEST_FILE = "manifest.jsonl"
 
@@ -57,7 +57,7 @@ class SlotRecord:
         time: Start time of the latest attempt.
     """
 
-    state: SlotState
+    state: JobState
     submission: str
     starts: int
     reason: str = ""

@@ -18,22 +18,14 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 from llama_c4.launch.settings.schema import LaunchConfig
+from llama_c4.runtime.outcome import JobOutcome, JobState
+from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
 TRAIN_CALL = "llama_c4.launch.entry:train_slot"
 """The function, as `module:function`, with which a job trains its run from the stage's plan.json."""
 
 Condition = Literal["ended", "succeeded"]
 """The dependency type: all jobs of the earlier stages have ended in any state, or all have succeeded."""
-
-SlotState = Literal[
-    "deferred", "pending", "running", "succeeded", "failed", "diverged", "stopped", "cancelled", "skipped", "unknown"
-]
-"""The state of a job.
-
-`deferred`: not submitted yet, because SLURM limits the number of jobs in its queue.
-`stopped`: preempted or interrupted, and waiting for its next attempt. `skipped`: not needed by the stage's plan.
-`unknown`: neither the job's status file nor the scheduler gives a result, which never counts as a failure.
-"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,15 +60,16 @@ class SlotStatus:
 
     stage: str
     slot: int
-    state: SlotState
+    state: JobState
     job: str | None = None
     starts: int = 0
     reason: str = ""
 
     @property
-    def description(self) -> str:
-        """The state and its reason, formatted for messages."""
-        return self.state if self.reason == self.state else f"{self.state}: {self.reason or 'reason unknown'}"
+    def outcome(self) -> JobOutcome:
+        """The outcome of a job that is no longer awaited. Any state other than a success or a stop is a failure."""
+        exit_code = 0 if self.state in SUCCESSFUL_STATES else EXIT_STOPPED if self.state == "stopped" else 1
+        return JobOutcome(self.state, self.reason, exit_code)
 
 
 class Cluster(Protocol):
@@ -92,7 +85,7 @@ class Cluster(Protocol):
         """Submit the jobs that are not in the manifest yet. Repeated calls never queue a job twice.
 
         Failed and cancelled jobs are resubmitted, and so are the stages that they blocked. Jobs that succeeded, were
-        skipped or diverged are not resubmitted. In `stages`, each stage must come after its dependencies. Jobs
+        skipped or diverged are resubmitted only after `reopen_jobs`. Each stage must come after its dependencies. Jobs
         that exceed the scheduler's submit limit are recorded as deferred, and `wait` submits them.
 
         Raises:

@@ -12,24 +12,26 @@ from __future__ import annotations
 
 import hashlib
 import json
-import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.job import import_function
-from llama_c4.launch.monitor import collect_outcome, submit_and_wait
+from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
 from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
 from llama_c4.launch.stages import Stage
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
+from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.runtime.outcome import JobState, report_outcomes, run_job
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
 from llama_c4.runtime.torch_import import fast_torch_import
 
@@ -47,12 +49,14 @@ class WorkUnit:
         call: `module:function`. The function returns its output as text, and must be safe to call again at any time.
         arguments: Keyword arguments of the function, as plain JSON values.
         reads: The checkpoint or run folder that the unit reads. If it is modified, the next command reruns the units.
+        digest: Identifies its other input, such as the token cache or the tokenizer. A change has the same effect.
     """
 
     label: str
     call: str
     arguments: Mapping[str, Any]
     reads: Path
+    digest: str
 
     @property
     def serialized(self) -> dict[str, Any]:
@@ -66,8 +70,8 @@ def run_work(
 ) -> int:
     """Distribute units over jobs and, unless `launch.detach` is set, wait for them and print the results.
 
-    The job folder is named by a hash of the units. Running the same command again therefore resubmits the unsuccessful
-    jobs, monitors the running ones, and starts nothing twice.
+    The job folder is named by a hash of the units and of llama_c4's source code. Running the same command again
+    therefore resubmits the jobs whose output is missing, monitors the running ones, and starts nothing twice.
 
     Args:
         work: Stage → its units. A stage starts when the previous stage has ended, successfully or not.
@@ -96,7 +100,7 @@ def run_work(
     check_single_task(launch, "analysis and evaluation jobs")
     if errors := cluster.check_stages(stages):
         raise ConfigError(*errors)
-    digest = hashlib.sha256(json.dumps(plans).encode()).hexdigest()
+    digest = hashlib.sha256(json.dumps([plans, compute_source_sha256()]).encode()).hexdigest()
     folder = outputs / "jobs" / f"{stage_names[0]}-{on}-{digest[:8]}"
     for name, plan in plans.items():
         make_folders(folder, name)
@@ -107,43 +111,46 @@ def run_work(
         format_count(len(plans[stage_names[0]]), "job"),
     )
     logger.info(f"{stage_names[0]}: {units_text} in {jobs_text}")
+
+    def has_output(name: str, slot: int, state: JobState) -> bool:
+        return all(_locate_result(folder, name, unit["number"]).exists() for unit in plans[name][slot])
+
+    for stage in stages:
+        reopen_jobs(folder, stage, cluster, partial(has_output, stage.name))
     statuses = submit_and_wait(folder, stages, on=on, cluster=cluster)
-    exit_code, failed = collect_outcome(statuses)
     if statuses:
         paths = [_locate_result(folder, stage_names[-1], number) for number in range(len(work[stage_names[-1]]))]
         print(*(path.read_text() for path in paths if path.exists()), sep="\n", flush=True)
-    for status in failed:
-        log = SlotPaths(folder, status.stage, status.slot).log
-        log_hint = f"; see {log}" if log.exists() else ""
-        logger.error(f"{status.stage} {status.slot}: {status.description}{log_hint}")
-    return exit_code
+    return report_outcomes([(f"{status.stage} {status.slot}", read_outcome(folder, status)) for status in statuses])
 
 
-def do_units(folder: Path, stage: str, slot: int) -> None:
+def do_units(folder: Path, stage: str, slot: int) -> int:
     """Run the unfinished units of the job at index `slot` of a stage. A failed unit does not stop the others.
 
+    Returns:
+        0, or the exit code of a stop by a signal.
     Raises:
         TrainingError: Some units failed. The message lists each with its error.
-        SystemExit: A signal stopped the job.
     """
+
+    def do_unit(unit: Mapping[str, Any], path: Path) -> None:
+        with exit_on_stop_signal():
+            with fast_torch_import():
+                function = import_function(unit["call"])
+            write_text(path, function(**unit["arguments"]))
+
     errors = []
     for unit in read_json(SlotPaths(folder, stage, slot).plan)["runs"][slot]:
-        path = _locate_result(folder, stage, unit["number"])
-        if path.exists():
+        if (path := _locate_result(folder, stage, unit["number"])).exists():
             continue
         logger.info(unit["label"])
-        try:
-            with exit_on_stop_signal():
-                with fast_torch_import():
-                    function = import_function(unit["call"])
-                write_text(path, function(**unit["arguments"]))
-        except (UserError, TrainingError) as error:
-            errors.append(f"{unit['label']}: {error}")
-        except Exception as error:  # one unit's crash must not cancel the others
-            traceback.print_exc()
-            errors.append(f"{unit['label']}: {type(error).__name__}: {error}")
+        if (outcome := run_job(partial(do_unit, unit, path))).state == "stopped":
+            return outcome.exit_code
+        if outcome.exit_code:
+            errors.append(f"{unit['label']}: {outcome.reason}")
     if errors:
         raise TrainingError("\n".join(errors))
+    return 0
 
 
 def _distribute_units(units: Sequence[Mapping[str, Any]], num_jobs: int) -> list[list[dict[str, Any]]]:

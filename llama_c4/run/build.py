@@ -16,8 +16,7 @@ from typing import Any
 
 import torch
 
-from llama_c4.checkpoint.paths import find_run_folder
-from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.checkpoint.paths import ENVIRONMENT_FILE, find_run_folder
 from llama_c4.config.architecture import require_llama
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import run_folder
@@ -110,29 +109,28 @@ def _count_batch_shards(config: RunConfig, ranks: Ranks) -> int:
 
 
 def set_up_run(
-    config: RunConfig, *, ranks: Ranks = SINGLE_PROCESS, folder: Path | None = None
+    config: RunConfig, *, ranks: Ranks = SINGLE_PROCESS, resumed: Path | None = None
 ) -> tuple[RunConfig, Runtime]:
     """Build the runtime of a training run, and fit the configuration to the device's memory.
 
     Args:
-        folder: The run folder. If the run resumes and was started with MKL's AVX-512 kernels, they are selected again.
+        resumed: The folder of a run that resumes. If it used MKL's AVX-512 kernels, they are selected again.
     Raises:
         ConfigError: The machine does not support a setting.
     """
-    notes = (restore_kernels(),) if folder is not None and _resumes_with_avx512(config, folder) else ()
+    notes = (
+        (restore_kernels(),) if resumed is not None and config.runtime.mkl == "auto" and _used_avx512(resumed) else ()
+    )
     config, runtime = fit_to_memory(config, build_runtime(config.runtime, ranks=ranks))
     return config, _resolve_cuda_graph(config, replace(runtime, notes=(*notes, *runtime.notes)))
 
 
-def _resumes_with_avx512(config: RunConfig, folder: Path) -> bool:
-    if config.runtime.mkl != "auto":
-        return False
+def _used_avx512(folder: Path) -> bool:
     try:
-        environment, status = read_json(folder / "environment.json"), read_status(folder)
-    except CheckpointError:  # a new run; a corrupt status is reported when the folder is locked
+        environment = read_json(folder / ENVIRONMENT_FILE)
+    except CheckpointError:  # an imported run has no such file
         return False
-    is_resumed = status["state"] != "finished" or config.training.extend
-    return is_resumed and isinstance(environment, dict) and environment.get("mkl") == "avx512"
+    return isinstance(environment, dict) and environment.get("mkl") == "avx512"
 
 
 def build_exact_runtime(config: RunConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Runtime:

@@ -1,7 +1,7 @@
-"""Apply `run.code_change` to a run whose user code differs from the code that it recorded. Does not import torch.
+"""Record the user's code in a run folder, and find its later edits. Does not import torch.
 
-The code does not affect a run's folder name, so the same command finds its run after an edit. These checks keep it from
-returning the old result, or from resuming the old checkpoint, as if nothing had changed.
+The code does not affect a run's folder name, so the same command finds its run after an edit. `run.state` applies
+`run.code_change` to the edits, so that an old result or checkpoint is not used as if nothing had changed.
 """
 
 from __future__ import annotations
@@ -10,17 +10,13 @@ import socket
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from llama_c4.checkpoint.header import BUDGET_KEYS
-from llama_c4.checkpoint.paths import CONFIG_FILE, list_checkpoints
-from llama_c4.checkpoint.run_folder import ACCEPTED_KEY, LINEAGE_FILE, OLD_LABEL, RESULT_FILE, read_status
-from llama_c4.config.compose import load_config
-from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.checkpoint.paths import LINEAGE_FILE
+from llama_c4.checkpoint.run_folder import ACCEPTED_KEY
+from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import current_timestamp
-from llama_c4.config.identity import list_recipe_differences, run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
-from llama_c4.runtime.atomic_io import append_json_line, move_aside
-from llama_c4.runtime.folder_lock import FolderLock
+from llama_c4.runtime.atomic_io import append_json_line
 from llama_c4.runtime.user_code.record import (
     CODE_FOLDER,
     add_versions,
@@ -47,87 +43,27 @@ def take_run_snapshots(config: RunConfig) -> dict[str, Snapshot]:
     return snapshots
 
 
-def needs_restart(config: RunConfig, folder: Path) -> bool:
-    """Check whether a run must be trained again because its code has changed, without writing anything.
-
-    Raises:
-        CheckpointError: The code has changed, and `run.code_change` is `refuse`.
-    """
-    action, changes = _choose_action(config, folder, take_run_snapshots(config))
-    if action == "refuse":
-        raise CheckpointError(_describe_changes([folder], changes, RESTART_HINT))
-    return action == "restart"
-
-
-def resolve_code_changes(runs: Iterable[tuple[RunConfig, Path]], *, restart_hint: str | None = None) -> None:
-    """Record accepted edits, and move aside the runs that restart. If any run is refused, nothing is written.
-
-    Args:
-        runs: Each run's config and folder.
-        restart_hint: If the runs cannot be restarted, the alternative to suggest.
-    Raises:
-        CheckpointError: The code of a run has changed, and `run.code_change` does not allow that.
-    """
-    actions = []
-    for config, folder in runs:
-        snapshots = take_run_snapshots(config)
-        actions.append((folder, snapshots, *_choose_action(config, folder, snapshots, restart_hint is None)))
-    if refused := {folder: changes for folder, _, action, changes in actions if action == "refuse"}:
-        changes = list(dict.fromkeys(change for changes in refused.values() for change in changes))
-        raise CheckpointError(_describe_changes(list(refused), changes, restart_hint or RESTART_HINT))
-    for folder, snapshots, action, changes in actions:
-        if action == "accept":
-            accept_changes(folder, snapshots, changes)
-        elif action == "restart":
-            with FolderLock(folder):
-                logger.info(f"{folder}: the code has changed; moved the run to {move_aside(folder, label=OLD_LABEL)}")
-
-
-def resolve_sweep_code_changes(configs: Iterable[RunConfig], *, restart_hint: str | None = None) -> None:
-    """Call `resolve_code_changes` for runs in their configured folders."""
-    resolve_code_changes(((config, run_folder(config)) for config in configs), restart_hint=restart_hint)
-
-
-def _choose_action(
-    config: RunConfig, folder: Path, snapshots: Mapping[str, Snapshot], can_restart: bool = True
-) -> tuple[str | None, list[str]]:
-    """Return `refuse`, `accept`, `restart`, or None if there is nothing to do, and the changes."""
-    if not snapshots or not (folder / CONFIG_FILE).is_file():
-        return None, []
-    versions, policy = read_versions(folder), config.run.code_change
+def find_code_changes(config: RunConfig, folder: Path) -> list[str]:
+    """List the differences between the current code and the code that a run has recorded."""
+    if not (snapshots := take_run_snapshots(config)):
+        return []
+    versions = read_versions(folder)
     changes = find_changes(versions, snapshots)
-    if policy == "accept":  # a run from before code was recorded adopts the current code
+    if config.run.code_change == "accept":  # a run from before code was recorded adopts the current code
         unrecorded = {key: s for key, s in snapshots.items() if key not in versions and s.affects_training and s.digest}
         changes += [f"{key}._target_={snapshot.target}: not recorded" for key, snapshot in unrecorded.items()]
-    if not changes:
-        return None, []
-    try:
-        state, differences = read_status(folder)["state"], list_recipe_differences(load_config(folder), config)
-    except UserError:  # reported when the folder is claimed, like a different recipe
-        return None, []
-    if any(not config.training.extend or entry.split(":")[0] not in BUDGET_KEYS for entry in differences):
-        return None, []
-    if state == "finished" and config.run.on_finished == "restart":
-        return None, []
-    if not _has_output(folder):
-        if state != "diverged":
-            return None, []
-        # Sweeps keep a divergence as the run's result, but the edit may have fixed it, and no checkpoint is lost.
-        policy = "restart" if policy == "refuse" else policy
-    return "refuse" if policy == "restart" and not can_restart else policy, changes
+    return changes
 
 
-def _has_output(folder: Path) -> bool:
-    return (folder / RESULT_FILE).exists() or bool(list_checkpoints(folder))
-
-
-def _describe_changes(folders: Sequence[Path], changes: Sequence[str], restart_hint: str) -> str:
+def describe_code_changes(changes: Mapping[Path, Sequence[str]], restart_hint: str | None = None) -> str:
+    """Format the error for run folders whose code has changed. `restart_hint` replaces the advice to restart."""
+    folders = list(changes)
     names = ", ".join(map(str, folders[:_MAX_LISTED_RUNS]))
     names += f" and {len(folders) - _MAX_LISTED_RUNS} more" if len(folders) > _MAX_LISTED_RUNS else ""
-    listed = "".join(f"\n  {change}" for change in changes)
+    listed = "".join(dict.fromkeys(f"\n  {change}" for run_changes in changes.values() for change in run_changes))
     return (
         f"{names}: the code has changed since training started:{listed}\n"
-        f"Restore it (see {folders[0] / CODE_FOLDER}), {ACCEPT_HINT}, {restart_hint}."
+        f"Restore it (see {folders[0] / CODE_FOLDER}), {ACCEPT_HINT}, {restart_hint or RESTART_HINT}."
     )
 
 
@@ -140,18 +76,11 @@ def accept_changes(folder: Path, snapshots: Mapping[str, Snapshot], changes: Seq
     logger.info(f"{folder}: accepted the code change ({'; '.join(changes)})")
 
 
-def record_run_code(config: RunConfig, folder: Path) -> dict[str, str]:
-    """Record the code of a run that is about to train in its claimed folder, and return `get_digests` of it.
-
-    Raises:
-        CheckpointError: The code has changed since `resolve_code_changes` was called.
-    """
+def record_run_code(config: RunConfig, folder: Path, *, is_resumed: bool) -> dict[str, str]:
+    """Record the code of a run that is about to train in its claimed folder, and return `get_digests` of it."""
     snapshots = take_run_snapshots(config)
-    is_resumed = _has_output(folder)
     if is_resumed:
         versions = read_versions(folder)
-        if changes := find_changes(versions, snapshots):
-            raise CheckpointError(_describe_changes([folder], changes, RESTART_HINT))
         if upgrades := find_library_changes(versions, snapshots):
             logger.warning(f"{folder}: resuming with other library versions: {', '.join(upgrades)}")
         # A run that recorded no code may have started with other code. Only run.code_change=accept vouches for it.

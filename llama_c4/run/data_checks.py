@@ -1,8 +1,4 @@
-"""Check before a run starts whether it has finished and whether its token cache is usable. Does not import torch.
-
-The token cache is the tokenized dataset that `llama-c4 prepare` writes. The training plan divides the run's token
-budget into epochs and updates.
-"""
+"""Open a run's token cache, and suggest the command that prepares it if it is unusable. Does not import torch."""
 
 from __future__ import annotations
 
@@ -12,17 +8,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from llama_c4.checkpoint.paths import CONFIG_FILE
-from llama_c4.checkpoint.run_folder import RESULT_FILE, check_same_run, check_usable
-from llama_c4.config.compose import compose_config, list_cache_overrides, load_config
+from llama_c4.config.compose import compose_config, list_cache_overrides
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, MissingCacheError, UserError
+from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, MissingCacheError
 from llama_c4.config.fields import leaves
-from llama_c4.config.identity import list_recipe_differences, run_folder
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
@@ -32,15 +25,9 @@ from llama_c4.data.cache import TokenCache, format_missing_cache
 from llama_c4.data.cache_code import check_cache_code
 from llama_c4.data.cache_match import check_cache, check_document_token, find_capacity_error, find_source_changes
 from llama_c4.data.cache_summary import list_split_warnings
-from llama_c4.log import get_logger
-from llama_c4.optim.lr_schedule import max_tokens_for_extension
-from llama_c4.run.code_changes import needs_restart
-from llama_c4.run.estimate import build_run_plan, is_mid_round
-from llama_c4.run.loggers import check_loggers
-from llama_c4.runtime.torchrun_env import read_rank_info
+from llama_c4.run.estimate import build_run_plan
+from llama_c4.runtime.torchrun_env import warn_once
 from llama_c4.training_plan import TrainingPlan
-
-logger = get_logger(__name__)
 
 TOTAL_TOKENS_KEY = "training.total_tokens"
 NON_DATA_PREFIXES = (
@@ -65,66 +52,19 @@ class RunInputs:
     cache: TokenCache
 
 
-def is_finished(config: RunConfig, folder: Path) -> bool:
-    """Check whether the run has finished in `folder`, without writing anything.
-
-    Raises:
-        CheckpointError: The run cannot use the folder, for example because it holds another run or the code changed.
-    """
-    check_usable(folder)
-    if not (folder / CONFIG_FILE).exists() or needs_restart(config, folder):
-        return False
-    return check_same_run(
-        folder,
-        lambda saved: list_recipe_differences(load_config(saved), config),
-        on_finished=config.run.on_finished,
-        extend=config.training.extend,
-        can_extend=lambda saved: can_extend(saved, config),
-    )
-
-
-def can_extend(saved: Path, config: RunConfig) -> bool:
-    """Check whether the run whose config.yaml is at `saved` can be extended to the token budget of `config`.
-
-    The new budget must be larger, and the saved run must not have finished with a decayed learning rate or in the
-    middle of a round of local steps.
-    """
-    try:
-        saved_config = load_config(saved, ["training.extend=true"])
-    except ConfigError:
-        return False
-    saved_total_tokens, batch_tokens = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
-    has_finished = (saved.parent / RESULT_FILE).exists()
-    if has_finished and is_mid_round(saved_config, build_run_plan(saved_config).num_updates):
-        return False
-    has_decayed = has_finished and saved_total_tokens != max_tokens_for_extension(
-        saved_config.lr_schedule, batch_tokens=batch_tokens, total_targets=saved_total_tokens
-    )
-    return saved_total_tokens < build_run_plan(config).total_targets and not has_decayed
-
-
-def is_done(config: RunConfig) -> bool:
-    """Check whether a run has finished and will not be restarted.
-
-    If the check fails, return False: the same error is raised when the run starts.
-    """
-    try:
-        return config.run.on_finished != "restart" and is_finished(config, run_folder(config))
-    except UserError:
-        return False
-
-
-def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
+def open_run_inputs(config: RunConfig, overrides: Sequence[str] | None) -> RunInputs:
     """Build a run's training plan and open a token cache that is large enough for it.
 
     Args:
-        overrides: The overrides that produced `config`, used for the commands that error messages suggest.
+        overrides: The overrides that produced `config`, used for the commands that error messages suggest. If
+            they are unknown (None), the size of the cache is checked only when the data stream is built.
     Raises:
-        ConfigError: The plan or the logger settings are invalid.
+        ConfigError: The plan is invalid.
         DataError: The cache is unusable or too small. The message gives the command that prepares it.
     """
-    check_loggers(config.logging)
     plan = build_run_plan(config)
+    if overrides is None:
+        return RunInputs(plan, open_run_cache(config))
     # Remove the `+` prefixes and quotes that sweeps add, so that suggested commands look hand-typed.
     args = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(arg)) for arg in overrides]
     inputs = RunInputs(plan, _open_sufficient_cache(config, plan, args))
@@ -132,22 +72,15 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
     # If the command names only a cache and not its source, use the cache without looking for changes to the source.
     if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:
         for line in find_source_changes(inputs.cache, config.data):
-            _warn_once(line)
+            warn_once(line)
     for warning in list_split_warnings(inputs.cache):
-        _warn_once(warning)
+        warn_once(warning)
     return inputs
 
 
 def _drop_plus(override: str) -> str:
     """Remove `+` from an override unless it is required, as it is for custom groups and variables."""
     return override.lstrip("+") if override.lstrip("+").partition("=")[0] in {*leaves(), *group_choices()} else override
-
-
-@cache
-def _warn_once(message: str) -> None:
-    """Log a warning once per process, even if it applies to many runs of a sweep, and only on rank 0."""
-    if read_rank_info().rank == 0:
-        logger.warning(message)
 
 
 def _suggest_cache_dir(config: RunConfig) -> str:

@@ -13,8 +13,6 @@ from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     CustomModelConfig,
-    CustomOptimConfig,
-    CustomScheduleConfig,
     DataConfig,
     FullBatchConfig,
     PackedConfig,
@@ -74,43 +72,6 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
             f"training.epoch_tokens and training.total_tokens to multiples of {fixed_tokens}."
         )
     return plan
-
-
-def check_job(config: RunConfig) -> None:
-    """Run the machine-independent checks for a job that will start later, possibly on another machine.
-
-    Raises:
-        ConfigError: The plan or a custom class is invalid, or the runtime settings were tuned for a different model
-            shape or batch size.
-    """
-    build_run_plan(config)
-    check_user_code(config)
-    tuned, workload = config.runtime.tuned_for, describe_workload(config)
-    if tuned is not None and f", {workload}, " not in tuned:
-        raise ConfigError(
-            f"runtime=tuned was tuned for {tuned}, but this run uses {workload}. Put it in a separate sweep with its "
-            "own settings from `llama-c4 benchmark`, or use runtime=auto."
-        )
-
-
-def check_user_code(config: RunConfig) -> None:
-    """Import and validate the custom optimizer, schedule, losses and callbacks. Without any, do not import torch.
-
-    Raises:
-        ConfigError: A class cannot be imported or used.
-    """
-    if config.aux_losses or config.callbacks or isinstance(config.lr_schedule, CustomScheduleConfig):
-        from llama_c4.run.extensions import check_extensions
-        from llama_c4.run.hydra.job import scratch_job
-
-        with scratch_job():
-            check_extensions(config)
-    if config.optim.groups or isinstance(config.optim, CustomOptimConfig):
-        from llama_c4.run.hydra.job import scratch_job
-        from llama_c4.run.optimizer_checks import check_optimizer
-
-        with scratch_job():
-            check_optimizer(config)
 
 
 def describe_workload(config: RunConfig) -> str:

@@ -1,48 +1,44 @@
-"""Run lifecycle: restore the latest checkpoint, train, evaluate and write `result.json`."""
+"""Rank 0's part of the run lifecycle (replica.py): load and save checkpoints, and write the records and the result."""
 
 from __future__ import annotations
 
 import math
 import traceback
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast, final
 
-import torch
+import numpy as np
 
 from llama_c4.checkpoint.components import OBSERVER_PREFIX
 from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
 from llama_c4.checkpoint.format import read_checkpoint
 from llama_c4.checkpoint.origin import get_source, write_origin
-from llama_c4.checkpoint.paths import list_checkpoints
-from llama_c4.checkpoint.run_folder import RunFolder
+from llama_c4.checkpoint.paths import LOG_FILE, list_checkpoints
+from llama_c4.checkpoint.run_folder import RunFolder, Status
+from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.checkpoint.validation_sums import write_validation_sums
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.evaluation.probe import run_final_validation
 from llama_c4.metrics.console import GuardedStream, PlainSink, open_log
+from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.records import to_strict
-from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE, Display
+from llama_c4.metrics.sinks import Display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import (
-    Engine,
-    count_micro_step_blocks,
-    select_validated_models,
-)
-from llama_c4.run.data_parallel.coordination import RankZeroProbe, build_agreement_rule
-from llama_c4.run.data_parallel.follower import send_position
-from llama_c4.run.extensions import CALLBACKS_COMPONENT, build_callback_runner
+from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.data_parallel.coordination import RankZeroProbe
+from llama_c4.run.extensions import CALLBACKS_COMPONENT
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
 from llama_c4.run.model_tokenizer import describe_tokenizer
 from llama_c4.run.optimizer_checks import describe_optimizer
-from llama_c4.run.probes import SharedContext, Trainable, build_evaluation_probes, build_probes
+from llama_c4.run.probes import SharedContext, Trainable, build_probes
+from llama_c4.run.replica import Replica
 from llama_c4.run.samples import write_samples
 from llama_c4.run.shared_trunk import TrunkSharing
 from llama_c4.run.sources.start import Start
@@ -55,49 +51,30 @@ from llama_c4.run.storage import (
     hash_weights,
 )
 from llama_c4.runtime.atomic_io import write_text
-from llama_c4.runtime.compilation import treat_compiler_error_as_stop
-from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.trainer.cuda_graphs import GraphedEngine, GraphedFullBatchEngine
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.gathering_logger import gather_if_distributed
-from llama_c4.trainer.loop import train
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.reproducibility import check_reproducibility
 from llama_c4.trainer.sync import SyncEngine
-from llama_c4.training_plan import Progress
 
 Phase = Callable[[str], AbstractContextManager[object]]
 """Phase name → context whose duration is not counted as training time."""
 
 
-@contextmanager
-def translate_oom_error(runtime: Runtime) -> Iterator[None]:
-    """Convert an out-of-memory error to a TrainingError that names the settings to lower."""
-    try:
-        yield
-    except torch.OutOfMemoryError as error:
-        raise TrainingError(
-            f"{runtime.device} is out of memory ({str(error).partition('. ')[0]}). Lower "
-            "training.micro_batch_size, or evaluation.batch_size if this happened during evaluation."
-        ) from error
-
-
 @final
-class Run:
-    """A run in this process, from its start or resumption until it finishes or stops. Its folder must be locked.
+class Run(Replica):
+    """The replica that owns the run folder, which must be locked. status.json records how the run ends.
 
     Attributes:
-        progress: The training counters.
-        logger: Writes the metric records and messages.
         checkpoint_loader: Loads the checkpoint to resume from.
-        store: Saves new checkpoints.
         trunk: Shares the updates before a WSD decay with runs that have other budgets.
-        probes: The measurements, such as validation, that run between updates.
-        callbacks: Runs the user's callbacks and auxiliary losses, if there are any.
     """
+
+    logger: RunLogger
+    store: CheckpointStore
 
     def __init__(
         self,
@@ -118,8 +95,6 @@ class Run:
 
         Args:
             shared: The training plan, tokenized dataset, runtime, stop flag and validator.
-            engine: The training engine to checkpoint and evaluate. If several runs train together in one process, this
-                is the run's slice of their shared engine.
             clock: The training clock, which the caller started before building the model.
             display: The console display, if any.
             phase: Excludes checkpoint saves from the training time. None uses the `phase` method of this run's logger.
@@ -127,10 +102,7 @@ class Run:
             standalone: True if this is the command's only run.
             start: The source of a new run that does not start from random weights.
         """
-        self.config, self.shared, self.folder = config, shared, folder
-        self.plan, self.cache, self.runtime, self.stop = shared.plan, shared.cache, shared.runtime, shared.stop
-        self.stream, self.engine, self.validator = stream, engine, shared.validator
-        self.progress, self.recorder = Progress(), recorder
+        self.folder, self.cache, self.recorder = folder, shared.cache, recorder
         self._is_finished, self._start = False, start
         if start is not None:
             write_origin(folder.path, start.source.origin)
@@ -138,14 +110,14 @@ class Run:
                 write_text(folder.path / CONVENTIONS_FILE, start.conventions.serialize())
         if recorder is not None:
             cast("SyncEngine", engine).observer = recorder
-        self.environment = describe_environment(self.runtime)
-        self._log = open_log(folder.path / "run.log", plan=self.plan, final_targets=shared.final_targets)
+        self.environment = describe_environment(shared.runtime)
+        self._log = open_log(folder.path / LOG_FILE, plan=shared.plan, final_targets=shared.final_targets)
         displays: list[Display] = [self._log] if display is None else [display, self._log]
         if (hydra_job := find_active_job(folder.path)) is not None and hydra_job.settings.logging:
             displays.append(
-                PlainSink(GuardedStream(ProgressStream()), plan=self.plan, final_targets=shared.final_targets)
+                PlainSink(GuardedStream(ProgressStream()), plan=shared.plan, final_targets=shared.final_targets)
             )
-        self.logger = build_logger(
+        logger = build_logger(
             config,
             shared,
             folder,
@@ -155,13 +127,13 @@ class Run:
             on_best=self._write_best,
             standalone=standalone,
         )
+        super().__init__(config, shared, stream, engine, folder.path, logger)
         if isinstance(engine, GraphedEngine | GraphedFullBatchEngine):
             engine.graph_runner.log = self.logger.message
-        self._header = build_checkpoint_header(config, shared, self.environment)
-        components = build_components(engine, self.progress, stream, self.logger, recorder)
-        self.callbacks = build_callback_runner(
-            config, shared, engine, self.progress, folder.path, self.logger.log_record, self.logger.message
+        self._header = build_checkpoint_header(
+            config, RunInputs(self.plan, self.cache), self.runtime.precision, self.environment
         )
+        components = build_components(engine, self.progress, stream, self.logger, recorder)
         if self.callbacks is not None:
             components.add_observer(CALLBACKS_COMPONENT, self.callbacks)
         self.checkpoint_loader, self.store = build_checkpointing(
@@ -178,48 +150,11 @@ class Run:
             config, shared, folder.path, header=self._header, components=components, logger=self.logger, engine=engine
         )
         self.store.on_update = self.trunk.save_if_due
+        num_shared = len(self.probes)
         self.probes = build_probes(config, shared, engine, folder.path, recorder, self.logger.message)
-        self.ranks = self.runtime.ranks
         if self.ranks.size > 1:
-            num_shared = len(build_evaluation_probes(config.topology, config.evaluation, shared))
             self.probes[num_shared:] = [RankZeroProbe(probe, self.ranks) for probe in self.probes[num_shared:]]
             self.ranks.call_before_forced_exit(self.record_failure)
-
-    def execute(self) -> int:
-        """Restore, train, evaluate and write the result. Return the exit code; status.json records the outcome."""
-        exit_code = 1
-        try:
-            with self.record_failures():
-                try:
-                    with self.logger.phase("startup"), self.ranks.long_work():
-                        self._restore()
-                        if self.callbacks is not None:
-                            self.callbacks.start_training()
-                        if isinstance(self.engine, FullBatchEngine):
-                            self._verify_reproducibility(self.engine)
-                    agrees_after = build_agreement_rule(self.config, self.ranks)
-                    is_done = train(
-                        cast("Engine", self.engine),
-                        self.stream,
-                        self.plan,
-                        self.progress,
-                        micro_batch_size=count_micro_step_blocks(self.config, self.runtime.ranks),
-                        get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan),
-                        checkpoints=self.store,
-                        logger=gather_if_distributed(self.logger, self.engine, agrees_after, self.logger.read_clock),
-                        probes=self.probes,
-                        stop=self.stop,
-                        hooks=self.callbacks,
-                        ranks=self.ranks,
-                        agrees_after=agrees_after,
-                    )
-                except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
-                    is_done = False
-                exit_code = self.finish() if is_done else self.handle_stop()
-            self.ranks.finish(is_stopped=exit_code != 0)
-            return exit_code
-        finally:
-            self.close(exit_code)
 
     def close(self, exit_code: int) -> None:
         """Wait for pending checkpoint writes and close the logger."""
@@ -227,8 +162,8 @@ class Run:
             self.store.close()
             self.logger.close(exit_code)
 
-    def _restore(self) -> None:
-        """Load the latest checkpoint, if any, and send its state to the other ranks."""
+    def _load_checkpoint(self) -> None:
+        """Load the latest checkpoint, a shared trunk or the source's state, if there is any, and begin the attempt."""
         with self.ranks.rank_zero_work():
             if (trunk := self.trunk.load()) is not None:
                 self.trunk.adopt(trunk)
@@ -238,8 +173,6 @@ class Run:
                 # A branch changes optimizer options after loading the source, and only on this rank.
                 self.engine.load_state_dict(read_checkpoint(path).parts["engine"])
             self.begin()
-        if self.ranks.size > 1:
-            send_position(self.ranks, self.progress, self.stream, self.callbacks)
 
     def start_from_source(self) -> Path | None:
         """Give a run without checkpoints the state of its source, if any, and return the checkpoint that saves it."""
@@ -260,7 +193,7 @@ class Run:
         return self.store.save_start(self.progress, observer_states)
 
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None:
-        """Check that a full-batch run is reproducible, and broadcast the scales of its gradient accumulator."""
+        """Check that a full-batch run is reproducible, and calibrate its gradient accumulator."""
         trainer = self.config.trainer
         assert isinstance(trainer, FullBatchConfig)
         with self.ranks.rank_zero_work():
@@ -276,8 +209,6 @@ class Run:
                 stop_requested=lambda: self.stop.reason is not None,
                 log=self.logger.message,
             )
-        self.ranks.agree()
-        self.ranks.broadcast(engine.calibration)
 
     def begin(self) -> None:
         """Record that the run has started or resumed, and log a summary, after any checkpoint has been loaded."""
@@ -317,26 +248,8 @@ class Run:
         for message in (*summary, *describe_optimizer(self.config, self.engine, self.plan)):
             self.logger.message(message)
 
-    def finish(self) -> int:
-        """Evaluate the whole validation split and write result.json. Call this after final.pt has been saved."""
-        record: dict[str, Any] = {}
-        batch_loss_sums = None
-        if self.config.evaluation.full_at_end:
-            try:
-                with (
-                    treat_compiler_error_as_stop(lambda: self.ranks.stop_after_compiler_error(self.stop)),
-                    self.logger.phase(FINAL_EVALUATION_PHASE),
-                ):
-                    models = select_validated_models(self.config.topology, self.config.evaluation)
-                    record, batch_loss_sums = run_final_validation(
-                        self.validator, self.engine, self.plan, self.progress, models=models
-                    )
-            except Stopped:
-                return self.handle_stop()
-            self.logger.log_record(record)
-        if self.callbacks is not None:
-            with self.ranks.long_work():
-                self.callbacks.end_training(record)
+    def _write_result(self, record: dict[str, Any], batch_loss_sums: np.ndarray | None) -> None:
+        """Write result.json from the final validation's record, and mark the run as finished."""
         if batch_loss_sums is not None:
             write_validation_sums(self.folder.path, self.progress.update, batch_loss_sums)
         self._log_dynamics_time()
@@ -346,7 +259,6 @@ class Run:
         self.store.finish()
         with self.ranks.rank_zero_work():
             self._write_samples()  # last, so that a kill during sampling does not lose the evaluation
-        return 0
 
     def _write_samples(self) -> None:
         """Generate text samples. They are optional, so an error is only logged."""
@@ -376,21 +288,7 @@ class Run:
         message = f"stopped by {self.stop.reason}; run the same command to resume"
         self._write_status("interrupted", message)
         self.logger.message(message)
-        return self.stop.exit_code
-
-    @contextmanager
-    def record_failures(self) -> Iterator[None]:
-        """Record any exception in the run folder and re-raise it.
-
-        Raises:
-            TrainingError: In place of torch's out-of-memory error.
-        """
-        try:
-            with self.ranks.translate_errors(), translate_oom_error(self.runtime):
-                yield
-        except BaseException as error:
-            self.record_failure(error)
-            raise
+        return super().handle_stop()
 
     def record_failure(self, error: BaseException) -> None:
         """Write the error to status.json and run.log. The caller is responsible for printing it."""
@@ -406,7 +304,7 @@ class Run:
             is_user_error = isinstance(error, UserError)
             self._log.message(str(error) if is_user_error else "".join(traceback.format_exception(error)))
 
-    def _write_status(self, state: Any, message: str = "") -> None:
+    def _write_status(self, state: Status, message: str = "") -> None:
         self.folder.write_status(
             state,
             update=self.progress.update,

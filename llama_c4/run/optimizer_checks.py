@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator
-from functools import cache
 
 import torch
 from torch import nn
@@ -14,7 +13,6 @@ from llama_c4.config.instantiate import import_target, translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import select_worker
-from llama_c4.log import get_logger
 from llama_c4.model.custom import CustomModel
 from llama_c4.model.llama import Llama
 from llama_c4.model.speedrun import Speedrun
@@ -30,10 +28,9 @@ from llama_c4.optim.roles import describe_parameters
 from llama_c4.optim.sgd import Descent
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.torchrun_env import warn_once
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import TrainingPlan
-
-logger = get_logger(__name__)
 
 NUM_SCHEDULE_SAMPLES = 100
 MIN_RELATIVE_LR = 0.1
@@ -41,17 +38,18 @@ MIN_RELATIVE_LR = 0.1
 
 
 def check_optimizer(config: RunConfig) -> None:
-    """Check the parameter groups and test the custom optimizers, for a job that starts later.
+    """Check the parameter groups and test the custom optimizers, without building the real model.
 
     Raises:
         ConfigError: A group or class is invalid, or a class would not resume exactly.
     """
-    for plan in plan_optimizers(select_worker(config.optim, 0), _build_model_without_storage(config)):
+    for plan in plan_optimizers(select_worker(config.optim, 0), build_model_without_storage(config)):
         if isinstance(plan, CustomPlan):
             run_trial(plan, config.runtime.optimizer_kernel)
 
 
-def _build_model_without_storage(config: RunConfig) -> nn.Module:
+def build_model_without_storage(config: RunConfig) -> nn.Module:
+    """Build the model on the meta device, for the names and shapes of its parameters."""
     model, dtype = config.model, torch.float64 if config.runtime.precision == "float64" else torch.float32
     if isinstance(model, CustomModelConfig):
         module = construct_without_storage(bind_model(model))
@@ -71,16 +69,10 @@ def build_checked_optimizer(
             members.append(plan.build(kernel))
             continue
         for warning in run_trial(plan, kernel):
-            if runtime.ranks.is_rank_zero:
-                _warn_once(warning)
+            warn_once(warning)  # a run builds its optimizer twice
         with translate_user_errors(plan.target.subject, "the constructor"):
             members.append(plan.build(kernel))
     return members[0] if len(members) == 1 else CombinedOptimizer(members)
-
-
-@cache  # a run builds its optimizer twice
-def _warn_once(message: str) -> None:
-    logger.warning(message)
 
 
 def describe_optimizer(config: RunConfig, engine: object, plan: TrainingPlan) -> Iterator[str]:

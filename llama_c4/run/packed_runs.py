@@ -15,14 +15,13 @@ import dataclasses
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from functools import partial
 from typing import Any, cast, final
 
 from llama_c4.checkpoint.header import Position
 from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.resume import index_checkpoints
-from llama_c4.checkpoint.run_folder import log_already_finished, read_status
-from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
+from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.packed_runs import build_pack_config
 from llama_c4.config.schema import PackedConfig, RunConfig
@@ -35,17 +34,20 @@ from llama_c4.metrics.pack_console import PackDisplay
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import build_packed_engine, build_training_stream, check_tuning, set_up_run
-from llama_c4.run.data_checks import RunInputs, open_run_cache
-from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.build import build_packed_engine, build_training_stream
+from llama_c4.run.checks import check_config, check_inputs
+from llama_c4.run.data_checks import RunInputs, open_run_inputs
 from llama_c4.run.hydra.job import start_job
-from llama_c4.run.lifecycle import Run, translate_oom_error
-from llama_c4.run.memory_fit import apply_settings, check_memory
+from llama_c4.run.lifecycle import Run
+from llama_c4.run.memory_fit import apply_settings
 from llama_c4.run.probes import SharedContext, build_shared_context
+from llama_c4.run.replica import translate_oom_error
 from llama_c4.run.shared_trunk import predict_start
-from llama_c4.run.sources.start import Start, needs_source, open_start
-from llama_c4.run.storage import claim_run_folder
+from llama_c4.run.sources.start import Start
+from llama_c4.run.startup import check_start, check_unlocked, set_up_device
+from llama_c4.run.state import RunState, claim_run_folder, inspect_run, prepare_folder, skip_run
 from llama_c4.run.train import run_training
+from llama_c4.runtime.outcome import JobOutcome, run_job
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
 from llama_c4.trainer.cuda_graphs import GraphedEngine
@@ -73,7 +75,7 @@ class PackedRun:
     inputs: RunInputs | None = None
 
 
-def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str, int]:
+def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str, JobOutcome]:
     """Train or resume several runs together.
 
     Finished runs are skipped, and so are diverged runs, which would diverge again. Runs without a common checkpoint
@@ -84,60 +86,43 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
         jobs: Runs whose configs are compatible with one pack; see `config.packed_runs`.
         stop: The stop flag for all runs. None uses signals and the configured deadline.
     Returns:
-        Label → exit code: 0 finished, 1 failed or diverged (see status.json), 2 rejected (the error is logged), 75 or
-        130 stopped.
-    Raises:
-        UserError: The pack cannot start because of its config, data or checkpoints.
-        TrainingError: Training failed. Each run folder records the reason.
+        Label → outcome. An error that concerns a whole group, such as a lack of memory, fails all of its runs.
     """
-    exit_codes: dict[str, int] = {}
+    outcomes: dict[str, JobOutcome] = {}
     with ExitStack() as stack:
         minutes = jobs[0].config.training.stop_after_minutes
         if stop is None:
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
-        pending = _select_pending(jobs, exit_codes)
+        for job in jobs:
+            state = inspect_run(job.config, in_sweep=True)
+            if (
+                outcome := run_job(partial(_prepare_run, state), log_prefix=f"[{job.label}] ")
+            ).exit_code or state.has_ended:
+                outcomes[job.label] = outcome
+        pending = [job for job in jobs if job.label not in outcomes]
         new_jobs = [job for job in pending if not list_checkpoints(run_folder(job.config))]
         for group in _group_by_position(pending):
             # A new run that only its WSD trunk separates from the others stays a lane, to keep the pack's rounding.
             is_split_off = len(new_jobs) > 1 and group[0] in new_jobs
             if stop.requested:
-                exit_codes |= {job.label: stop.exit_code for job in group}
+                outcome = JobOutcome.from_exit_code(stop.exit_code)
             elif len(group) == 1 and not is_split_off:
-                exit_codes[group[0].label] = _train_single(group[0], stop)
+                train_run = partial(run_training, group[0].config, inputs=group[0].inputs, stop=stop, in_sweep=True)
+                outcome = run_job(train_run, log_prefix=f"[{group[0].label}] ")
             else:
-                exit_codes |= _train_packed(group, stop)
-    return {job.label: exit_codes[job.label] for job in jobs}
+                outcome = run_job(partial(_train_packed, group, stop, outcomes))
+            outcomes = {job.label: outcome for job in group} | outcomes
+    return {job.label: outcomes[job.label] for job in jobs}
 
 
-def _select_pending(jobs: Sequence[PackedRun], exit_codes: dict[str, int]) -> list[PackedRun]:
-    """Return the jobs that can start, and store the exit codes of the other jobs in `exit_codes`."""
-    pending = []
-    for job in jobs:
-        try:
-            exit_code = _read_exit_code(job.config, run_folder(job.config))
-        except (UserError, TrainingError) as error:
-            logger.error(f"[{job.label}] {error}")
-            exit_code = error.exit_code
-        if exit_code is None:
-            pending.append(job)
-        else:
-            exit_codes[job.label] = exit_code
-    return pending
-
-
-def _read_exit_code(config: RunConfig, path: Path) -> int | None:
-    """Return the exit code of a finished or diverged run, or None if the run can start."""
-    if not path.exists():
-        return None  # do not create the folder before the run has passed its checks
-    with claim_run_folder(config, path) as folder:
-        if folder.is_finished:
-            log_already_finished(path)
-            return 0
-        if read_status(path)["state"] == "diverged":
-            logger.info(f"{path}: already diverged; run it outside a pack to try again")
-            return 1
-        index_checkpoints(path)  # raises if a checkpoint is unreadable
-        return None
+def _prepare_run(state: RunState) -> None:
+    """Report a run that has ended, or make its folder ready. Raises an error if the run cannot join a pack."""
+    check_unlocked(state)
+    prepare_folder(state)
+    if state.has_ended:
+        skip_run(state)
+    else:
+        index_checkpoints(state.folder)  # raises if a checkpoint is unreadable
 
 
 def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
@@ -163,29 +148,27 @@ def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
     return [group for group in (started_jobs, new_jobs) if group]
 
 
-def _train_single(job: PackedRun, stop: Stop) -> int:
-    try:
-        return run_training(job.config, inputs=job.inputs, stop=stop)
-    except (UserError, TrainingError) as error:
-        logger.error(f"[{job.label}] {error}")
-        return error.exit_code
-
-
-def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
+def _train_packed(jobs: Sequence[PackedRun], stop: Stop, outcomes: dict[str, JobOutcome]) -> None:
+    """Train a group of runs together, and add each run's outcome to `outcomes` when it ends."""
     configs = [job.config for job in jobs]
-    packed_config = build_pack_config(configs)
-    inputs = jobs[0].inputs or RunInputs(build_run_plan(configs[0]), open_run_cache(configs[0]))
+    states = [inspect_run(config, in_sweep=True) for config in configs]
+    inputs = jobs[0].inputs or open_run_inputs(configs[0], None)
     plan = inputs.plan
     with ExitStack() as stack:
         clocks = [TrainingClock() for _ in jobs]
         for clock in clocks:
             clock.pause()
         # Keep the micro-batch size: `plan_packs` chose the number of runs so that the pack fits at this size.
-        packed_config = apply_settings(packed_config, {"runtime.fit_micro_batch": False})
-        packed_config, runtime = set_up_run(packed_config, folder=run_folder(configs[0]))
-        check_tuning(configs[0], runtime)
-        check_memory(packed_config, runtime)
-        starts = _open_starts(configs, inputs)
+        packed_config = apply_settings(build_pack_config(configs), {"runtime.fit_micro_batch": False})
+        packed_config, runtime = set_up_device(states[0], pack=packed_config)
+        starts: dict[int, Start] = {}
+        for worker, state in enumerate(states):
+            check_config(state.config)
+            check_inputs(state, None, opened=inputs)
+            source = next((start.source for start in starts.values()), None)  # the runs of a pack have the same source
+            if (start := check_start(state, inputs, runtime.precision, source)) is not None:
+                starts[worker] = start
+        start = source = None  # each run frees the source's tensors once it has loaded them
         seed_global_generators(require_scalar(configs[0].runtime.seed))
         streams_by_seed: dict[int, BlockStream] = {}
         for config in configs:
@@ -205,7 +188,12 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         )
         if isinstance(engine, GraphedEngine):
             engine.graph_runner.log = lambda text: logger.warning(text.removeprefix("warning: "))
-        folders = [stack.enter_context(claim_run_folder(config, run_folder(config))) for config in configs]
+        folders = []
+        for state in states:
+            folder, claimed = claim_run_folder(state.config, state.folder, in_sweep=True)
+            folders.append(stack.enter_context(folder))
+            if claimed.has_ended:
+                raise CheckpointError(f"{state.folder}: another process has trained it; run the same command again")
         shared = build_shared_context(packed_config.evaluation, inputs, runtime, stop)
         for config, folder in zip(configs, folders, strict=True):
             stack.enter_context(start_job(config, folder.path))
@@ -214,7 +202,7 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
             configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=total_eval_tokens
         )
         pack_console = None if console is None else PackDisplay(console, [job.label for job in jobs])
-        pack = _Pack(shared, engine, lr_schedules)
+        pack = _Pack(shared, engine, lr_schedules, outcomes)
         for worker, (job, stream, folder, clock) in enumerate(zip(jobs, streams, folders, clocks, strict=True)):
             display = None if pack_console is None else pack_console.lane(job.label)
             lane = Lane(engine, worker)
@@ -230,16 +218,7 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
                 start=starts.pop(worker, None),
             )
             pack.add(job.label, run, lane)
-        return pack.execute(SeparateStreams(streams))
-
-
-def _open_starts(configs: Sequence[RunConfig], inputs: RunInputs) -> dict[int, Start]:
-    """Map the lane of each run that starts from a source to its start. The runs of a pack have the same source."""
-    starts: dict[int, Start] = {}
-    for lane, config in enumerate(configs):
-        if needs_source(config, folder := run_folder(config)):
-            starts[lane] = open_start(config, inputs, folder, next((start.source for start in starts.values()), None))
-    return starts
+        pack.execute(SeparateStreams(streams))
 
 
 @final
@@ -258,6 +237,11 @@ class _LaneRun:
         self.run.progress.load_state_dict(progress.state_dict() | {"observed": observed})
         return self.run.progress
 
+    def end(self, is_done: bool) -> int:
+        """Finish or stop the run after the training loop, and return its exit code."""
+        with self.run.record_failures():
+            return self.run.finish() if is_done else self.run.handle_stop()
+
 
 class _NoLanesLeft(Exception):
     """Every lane of the pack has ended."""
@@ -268,44 +252,44 @@ class _Pack:
     """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and callback (`Probe`)."""
 
     def __init__(
-        self, shared: SharedContext, engine: PackedEngine, lr_schedules: Sequence[Callable[[Update], float]]
+        self,
+        shared: SharedContext,
+        engine: PackedEngine,
+        lr_schedules: Sequence[Callable[[Update], float]],
+        outcomes: dict[str, JobOutcome],
     ) -> None:
         """Create a pack without runs.
 
         Args:
             lr_schedules: Each lane's standalone schedule, from update to learning rate.
+            outcomes: Receives the outcome of each run, by label.
         """
         self._shared, self._engine, self._lr_schedules = shared, engine, lr_schedules
         self._active: list[_LaneRun] = []
-        self._exit_codes: dict[str, int] = {}
+        self._outcomes = outcomes
 
     def add(self, label: str, run: Run, lane: Lane) -> None:
         """Add the run of the next lane."""
         self._active.append(_LaneRun(label, run, lane))
 
-    def execute(self, stream: SeparateStreams) -> dict[str, int]:
-        """Restore, train, evaluate and write the results. Return label → exit code."""
+    def execute(self, stream: SeparateStreams) -> None:
+        """Restore, train, evaluate and write the results, with the steps of each run's `Replica.execute`."""
         try:
             with translate_oom_error(self._shared.runtime):
                 is_done = self._train(stream)
         except _NoLanesLeft:
-            return self._exit_codes
+            return
         except DivergedError as error:
             for member in list(self._active):
-                self._remove(member, error.exit_code, DivergedError(error.workers[member.lane.worker]))
-            return self._exit_codes
+                self._fail(member, DivergedError(error.workers[member.lane.worker]))
+            return
         except BaseException as error:
             for member in list(self._active):
-                self._remove(member, 1, error, quiet=True)
+                member.run.record_failure(error)
+                self._remove(member, JobOutcome.from_error(error))
             raise
         for member in list(self._active):
-            try:
-                with member.run.record_failures():
-                    exit_code = member.run.finish() if is_done else member.run.handle_stop()
-            except TrainingError as error:
-                exit_code = error.exit_code
-            self._remove(member, exit_code)
-        return self._exit_codes
+            self._remove(member, run_job(partial(member.end, is_done), log_prefix=f"[{member.label}] "))
 
     def _train(self, stream: SeparateStreams) -> bool:
         progress = Progress()
@@ -358,16 +342,15 @@ class _Pack:
             elif trunk:
                 run.logger.message(f"not starting from the trunk of {trunk.folder}: other runs of the pack have none")
 
-    def _remove(
-        self, member: _LaneRun, exit_code: int, error: BaseException | None = None, *, quiet: bool = False
-    ) -> None:
-        """Remove a run from the pack. An error is recorded in the run's folder and, unless `quiet`, logged."""
-        if error is not None:
-            member.run.record_failure(error)
-            if not quiet:
-                logger.error(f"[{member.label}] {error}")
-        member.run.close(exit_code)
-        self._exit_codes[member.label] = exit_code
+    def _fail(self, member: _LaneRun, error: TrainingError) -> None:
+        """Record an error in a run's folder, log it, and remove the run from the pack."""
+        member.run.record_failure(error)
+        logger.error(f"[{member.label}] {error}")
+        self._remove(member, JobOutcome.from_error(error))
+
+    def _remove(self, member: _LaneRun, outcome: JobOutcome) -> None:
+        member.run.close(outcome.exit_code)
+        self._outcomes[member.label] = outcome
         self._active.remove(member)
 
     # --- logger -------------------------------------------------------------------------------------------------------
@@ -377,7 +360,7 @@ class _Pack:
         for member in list(self._active):
             worker = member.lane.worker
             if worker in outcome.diverged:
-                self._remove(member, 1, DivergedError(outcome.diverged[worker]))
+                self._fail(member, DivergedError(outcome.diverged[worker]))
             else:
                 member.run.logger.log_update(
                     member.sync_progress(progress),
@@ -416,7 +399,7 @@ class _Pack:
                     by_label[member.label] = [record for record in records if record is not None]
                 except TrainingError as error:
                     self._engine.diverged.add(member.lane.worker)
-                    self._remove(member, error.exit_code, error)
+                    self._fail(member, error)
         if not self._active:
             raise _NoLanesLeft
         return {"lanes": by_label}

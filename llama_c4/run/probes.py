@@ -17,7 +17,6 @@ from typing import Any, Protocol, cast
 import numpy as np
 from torch import nn
 
-from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import EvaluationConfig, RunConfig, TopologyConfig
 from llama_c4.config.validation.rules import list_measured_dynamics, measures_micro_batches
 from llama_c4.data.cache import TokenCache
@@ -209,12 +208,6 @@ def build_dynamics_recorder(
     if isinstance(engine, PackedEngine) or not (list_measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
     runtime, model, files = shared.runtime, cast("LanguageModel", engine.model), DynamicsFiles(run_dir)
-    names = [name for name, _ in model.named_parameters()]
-    if unknown := [name for name in config.dynamics.files_without if name not in names]:
-        raise ConfigError(
-            f"dynamics.files_without={unknown[0]}: not a parameter of this model; choose from {', '.join(names[:20])}"
-            f"{', …' if len(names) > 20 else ''}"
-        )
     passes, other_ranks = share_dynamics(config, shared, stream, engine)
 
     def is_stopped() -> bool:

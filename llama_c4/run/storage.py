@@ -1,4 +1,4 @@
-"""Build everything that persists a run: its folder, its metric logger and its checkpointing."""
+"""Build everything that persists a run in its folder: its metric logger and its checkpointing."""
 
 from __future__ import annotations
 
@@ -15,55 +15,26 @@ from torch import Tensor
 from llama_c4 import __version__
 from llama_c4.checkpoint.components import Components
 from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED
-from llama_c4.checkpoint.header import CheckpointHeader, Position
-from llama_c4.checkpoint.paths import METRICS_FILE, list_checkpoints
-from llama_c4.checkpoint.resume import CheckpointLoader
+from llama_c4.checkpoint.header import CheckpointHeader, Position, check_header
+from llama_c4.checkpoint.paths import METRICS_FILE
+from llama_c4.checkpoint.resume import CheckpointLoader, read_latest_header
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
-from llama_c4.config.compose import load_config, to_yaml
-from llama_c4.config.identity import list_recipe_differences, recipe_identity, select_settings
+from llama_c4.config.compose import to_yaml
+from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
-from llama_c4.run.code_changes import record_run_code
-from llama_c4.run.data_checks import can_extend
+from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import is_mid_round
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import SharedContext, Trainable
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
-
-
-def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
-    """Lock the run folder for this process, and record the user's code in it unless the run has finished.
-
-    Raises:
-        CheckpointError: The folder is in use, holds another run, or was trained with other code.
-    """
-    folder = RunFolder.claim(
-        path,
-        config_yaml=to_yaml(config),
-        differences=lambda saved: list_recipe_differences(load_config(saved), config),
-        on_finished=config.run.on_finished,
-        extend=config.training.extend,
-        can_extend=lambda saved: can_extend(saved, config),
-    )
-    try:
-        if not folder.is_finished:
-            folder.user_code = record_run_code(config, path)
-            if not folder.is_new and not list_checkpoints(path):
-                folder.keep_records()
-    except BaseException:
-        folder.release()
-        raise
-    return folder
-
-
-# --- records ----------------------------------------------------------------------------------------------------------
 
 
 def build_logger(
@@ -111,9 +82,6 @@ def build_logger(
     )
 
 
-# --- checkpoints ------------------------------------------------------------------------------------------------------
-
-
 def build_components(
     engine: Trainable, progress: Progress, stream: BlockStream, logger: RunLogger, recorder: Recorder | None
 ) -> Components:
@@ -125,7 +93,7 @@ def build_components(
 
 
 def build_checkpoint_header(
-    config: RunConfig, shared: SharedContext, environment: Mapping[str, Any]
+    config: RunConfig, inputs: RunInputs, precision: str, environment: Mapping[str, Any]
 ) -> CheckpointHeader:
     """Build the metadata that every checkpoint stores. `environment` comes from `runtime.environment_record`."""
     return CheckpointHeader(
@@ -133,10 +101,10 @@ def build_checkpoint_header(
         recipe=select_settings(config, "recipe"),  # the settings that affect the result
         machine=select_settings(config, "machine"),  # the settings that affect only speed and memory
         config=to_yaml(config),
-        cache_identity=shared.cache.identity,
+        cache_identity=inputs.cache.identity,
         loader=_describe_loader(config.data),
-        precision=shared.runtime.precision,
-        total_targets=shared.plan.total_targets,
+        precision=precision,
+        total_targets=inputs.plan.total_targets,
         code_version=_format_code_version(environment),
     )
 
@@ -202,6 +170,26 @@ def build_checkpointing(
         saving=saving,
     )
     return loader, store
+
+
+def check_latest_checkpoint(config: RunConfig, folder: Path, inputs: RunInputs, precision: str | None) -> Position:
+    """Apply the loader's checks to the metadata of a run's latest checkpoint, and return its position.
+
+    Args:
+        precision: The resolved precision; None accepts any.
+    Raises:
+        CheckpointError: All checkpoints are corrupt, or the latest cannot be resumed or extended by this run.
+    """
+    path, saved, position = read_latest_header(folder)
+    check_header(
+        saved,
+        build_checkpoint_header(config, inputs, precision or saved.precision, {}),
+        file=str(path),
+        cache_ancestors=inputs.cache.ancestors,
+        extend=config.training.extend,
+        find_extension_error=partial(_find_extension_error, config, saved, position),
+    )
+    return position
 
 
 def _find_extension_error(config: RunConfig, header: CheckpointHeader, position: Position) -> str | None:

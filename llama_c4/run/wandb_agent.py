@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.checkpoint.paths import CONFIG_FILE
-from llama_c4.checkpoint.run_folder import log_already_finished, read_status
+from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import load_config
 from llama_c4.config.composition.dict_config import is_multirun_job
 from llama_c4.config.errors import DivergedError
@@ -21,7 +21,7 @@ from llama_c4.metrics.scalars import read_history
 from llama_c4.metrics.wandb.environment import read_variable
 from llama_c4.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
 from llama_c4.metrics.wandb.sink import upload_records
-from llama_c4.run.data_checks import is_done
+from llama_c4.run.state import inspect_run, prepare_folder, skip_run
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, is_locked
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from llama_c4.runtime.torchrun_env import read_rank_info
@@ -66,7 +66,8 @@ def train_trial(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[i
     """
     while True:
         trial_config = _adjust_run_config(config)
-        folder, was_done = run_folder(trial_config), is_done(trial_config)
+        state = inspect_run(trial_config)
+        folder, was_done = state.folder, state.has_ended
         try:
             exit_code = 0 if was_done else train(trial_config)
             break
@@ -78,7 +79,8 @@ def train_trial(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[i
     if exit_code or read_rank_info().rank > 0:
         return exit_code, folder
     if was_done:
-        log_already_finished(folder)
+        prepare_folder(state)
+        skip_run(state)
     wandb_run = resolve_run(trial_config.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
     # The folder names a different W&B run if another process finished the trial while this process was starting.
     if wandb_run is not None and (was_done or wandb_run != read_run(folder)):

@@ -30,6 +30,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch, fate: Fate) -> None:
     """Replace this test's training jobs with mocks whose outcomes `fate` decides."""
     monkeypatch.setattr(driver, "TRAIN_CALL", "tests.campaign.slots:pretended_slot")
     monkeypatch.setattr("tests.campaign.slots._fate", [fate])
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", lambda runs, states: ([None] * len(runs), []))
 
 
 def killed_selection(folder: Path, stage: str, slot: int) -> None:

@@ -190,7 +190,6 @@ def test_a_campaign_composes_each_run_once(
         return compose_config(overrides)
 
     monkeypatch.setattr(candidates, "compose_config", compose)
-    monkeypatch.setattr(commands, "check_data", lambda runs: [])  # no tokens are needed to pretend
     tree["stages"] = {"only": {"axes": {"optim.lr": [0.1, 0.2]}}}
     (file := tmp_path / "my.yaml").write_text(json.dumps(tree))
     assert commands.run_campaign(file, on="debug", folder=tmp_path / "c", rates=[], dry_run=False) == 0

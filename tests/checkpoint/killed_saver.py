@@ -93,7 +93,7 @@ def build(run_dir: Path, policy: str) -> tuple[CheckpointStore, CheckpointLoader
 
 def save_forever(run_dir: Path, policy: str, write_fd: int) -> None:
     """Save in a loop. Report the temporary file count, then the update on disk after the load and each save."""
-    folder = RunFolder.claim(run_dir, config_yaml="a: 1\n", differences=lambda path: [], on_finished="refuse")
+    folder = RunFolder.claim(run_dir, config_yaml="a: 1\n")
     os.write(write_fd, f"{len(list_temp_files(folder.path))}\n".encode())
     store, loader, weights, progress = build(run_dir, policy)
     loader.load_latest()

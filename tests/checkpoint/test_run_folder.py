@@ -8,40 +8,19 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from llama_c4.checkpoint.run_folder import RunFolder, check_usable, log_already_finished, read_status
+from llama_c4.checkpoint.run_folder import RunFolder, check_usable, read_status
 from llama_c4.config.errors import CheckpointError, TrainingError
 
 CONFIG = "optim:\n  lr: 0.001\n"
 
 
-def differences_to(config: str) -> Callable[[Path], Sequence[str]]:
-    """Build a function that compares a config.yaml with `config`, line by line."""
-
-    def compare(path: Path) -> list[str]:
-        pairs = zip(path.read_text().splitlines(), config.splitlines(), strict=True)
-        return [f"{old.strip()} → {new.split(': ')[1]}" for old, new in pairs if old != new]
-
-    return compare
-
-
-def claim(path: Path, *, config: str = CONFIG, on_finished: Any = "refuse", **options: Any) -> RunFolder:
-    return RunFolder.claim(
-        path, config_yaml=config, differences=differences_to(config), on_finished=on_finished, **options
-    )
-
-
-def finish(path: Path, **result: Any) -> str:
-    """Create a finished run and return its id."""
-    with claim(path) as folder:
-        folder.write_result({"status": "finished", **result})
-        folder.write_status("finished", update=9, targets=90, total_targets=90)
-        return folder.run_id
+def claim(path: Path) -> RunFolder:
+    return RunFolder.claim(path, config_yaml=CONFIG)
 
 
 def names(path: Path) -> set[str]:
@@ -50,7 +29,7 @@ def names(path: Path) -> set[str]:
 
 def test_new_folder_is_created_with_config_and_status(tmp_path: Path) -> None:
     with claim(tmp_path / "outputs" / "demo") as folder:
-        assert folder.is_new and not folder.is_finished
+        assert folder.is_new
         assert names(folder.path) == {".lock", "config.yaml", "status.json"}
         assert (folder.path / "config.yaml").read_text() == CONFIG
         status = read_status(folder.path)
@@ -82,7 +61,7 @@ HOLD = """
 import os, sys, time
 from pathlib import Path
 from llama_c4.checkpoint.run_folder import RunFolder
-folder = RunFolder.claim(Path(sys.argv[1]), config_yaml={config!r}, differences=lambda path: [], on_finished="refuse")
+folder = RunFolder.claim(Path(sys.argv[1]), config_yaml={config!r})
 if sys.argv[2] == "fork" and os.fork() == 0:
     time.sleep(60)
 print(os.getpid(), flush=True)
@@ -189,107 +168,6 @@ def test_only_leftover_temporary_files_are_removed(tmp_path: Path) -> None:
     assert not list((tmp_path / "demo").rglob(".*.partial"))
 
 
-# --- one recipe -------------------------------------------------------------------------------------------------------
-
-
-def test_different_recipe_is_rejected_with_the_differences(tmp_path: Path) -> None:
-    claim(tmp_path / "demo").release()
-    with pytest.raises(CheckpointError, match=r"\n  lr: 0\.001 → 0\.003\n.* run\.name$"):
-        claim(tmp_path / "demo", config="optim:\n  lr: 0.003\n")
-    assert (tmp_path / "demo/config.yaml").read_text() == CONFIG
-    claim(tmp_path / "demo").release()
-
-
-BUDGET, LARGER = "training.total_tokens: 1000\n", "training.total_tokens: 2000\n"
-
-
-def test_different_budget_requires_extend(tmp_path: Path) -> None:
-    claim(tmp_path / "demo", config=BUDGET).release()
-    with pytest.raises(CheckpointError, match=r"1000 → 2000\n.* choose another run\.name$"):
-        claim(tmp_path / "demo", config=LARGER)
-    with pytest.raises(CheckpointError, match=r"run\.name.*training\.extend=true"):
-        claim(tmp_path / "demo", config=LARGER, can_extend=lambda saved: True)
-    with claim(tmp_path / "demo", config=LARGER, extend=True) as folder:
-        assert not folder.is_new and (folder.path / "config.yaml").read_text() == BUDGET
-
-
-def test_finished_run_is_extended_to_a_larger_budget(tmp_path: Path) -> None:
-    with claim(tmp_path / "demo", config=BUDGET) as folder:
-        folder.write_result({"loss": 3.0})
-        (folder.path / "final.pt").touch()
-        folder.write_status("finished", update=9, targets=90, total_targets=90)
-    with claim(tmp_path / "demo", config=LARGER, extend=True) as folder:
-        assert not folder.is_finished
-        record_start(folder, config_yaml=LARGER, is_extended=True, total_targets=2000)
-        assert (folder.path / "config.yaml").read_text() == LARGER
-        assert not (folder.path / "result.json").exists()
-        assert json.loads((folder.path / "result.json.old-1").read_text()) == {"loss": 3.0}
-
-
-# --- finished runs ----------------------------------------------------------------------------------------------------
-
-
-def test_finished_run_is_rejected_by_default(tmp_path: Path) -> None:
-    finish(tmp_path / "demo")
-    with pytest.raises(CheckpointError, match=r"already finished.* run\.on_finished=skip .* run\.on_finished=restart"):
-        claim(tmp_path / "demo")
-
-
-def test_skip_gives_the_result_and_touches_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run_id = finish(tmp_path / "demo", loss=3.250049)
-    before = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "demo").iterdir() if path.name != ".lock"}
-    with claim(tmp_path / "demo", on_finished="skip") as folder:
-        assert folder.is_finished and folder.run_id == run_id
-    after = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "demo").iterdir() if path.name != ".lock"}
-    assert before == after
-    log_already_finished(tmp_path / "demo")
-    assert re.search(r"demo: .*finished.*3\.2500", capsys.readouterr().out)
-
-
-def test_finished_run_without_evaluation_suggests_evaluate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "result.json").write_text('{"loss": null}')
-    log_already_finished(tmp_path)
-    output = capsys.readouterr().out
-    assert re.search(r"without .*evaluation", output) and "llama-c4 evaluate" not in output  # no checkpoint to evaluate
-    (tmp_path / "final.pt").touch()
-    log_already_finished(tmp_path)
-    output = capsys.readouterr().out
-    assert re.search(r"without .*evaluation", output) and "llama-c4 evaluate" in output
-
-
-def test_restart_keeps_every_old_folder_and_logs_its_path(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    ids = [finish(tmp_path / "demo", loss=1.0)]
-    for _ in range(2):
-        with claim(tmp_path / "demo", on_finished="restart") as folder:
-            assert folder.is_new and not (folder.path / "result.json").exists()
-            folder.write_result({"loss": 2.0})
-            folder.write_status("finished", update=9, targets=90, total_targets=90)
-            ids.append(folder.run_id)
-    folders = [tmp_path / name for name in ("demo.old-1", "demo.old-2", "demo")]
-    assert [read_status(path)["run_id"] for path in folders] == ids and len(set(ids)) == 3
-    assert json.loads((tmp_path / "demo.old-1/result.json").read_text())["loss"] == 1.0
-    assert [line.rpartition(" ")[2] for line in capsys.readouterr().out.splitlines()] == [*map(str, folders[:2])]
-
-
-def test_restart_also_keeps_a_finished_run_with_a_different_recipe(tmp_path: Path) -> None:
-    run_id = finish(tmp_path / "demo")
-    with claim(tmp_path / "demo", config="optim:\n  lr: 0.003\n", on_finished="restart") as folder:
-        assert folder.is_new
-    assert read_status(tmp_path / "demo.old-1")["run_id"] == run_id
-    with pytest.raises(CheckpointError, match="different recipe"):  # the new run is unfinished
-        claim(tmp_path / "demo", on_finished="restart")
-
-
-@pytest.mark.parametrize("state", ["starting", "training", "evaluating", "interrupted", "failed", "diverged"])
-@pytest.mark.parametrize("on_finished", ["refuse", "skip", "restart"])
-def test_unfinished_run_resumes_regardless_of_on_finished(tmp_path: Path, state: Any, on_finished: str) -> None:
-    with claim(tmp_path / "demo") as folder:
-        folder.write_status(state, update=3, targets=30, total_targets=90)
-    with claim(tmp_path / "demo", on_finished=on_finished) as resumed:
-        assert (resumed.run_id, resumed.is_new, resumed.is_finished) == (folder.run_id, False, False)
-    assert names(tmp_path) == {"demo"}
-
-
 # --- written files ----------------------------------------------------------------------------------------------------
 
 
@@ -316,6 +194,16 @@ def test_lineage_has_one_line_per_attempt(tmp_path: Path) -> None:
     assert (first["resumed_from"], first["update"], first["pid"]) == (None, 0, os.getpid())
     assert (second["resumed_from"], second["sequences"]) == ("rescue/x.pt", 71)
     assert second["machine_changes"] == ["runtime.threads: 2 → 8"] and second["extended"] is False
+
+
+def test_new_attempt_replaces_the_config_and_keeps_the_old_result(tmp_path: Path) -> None:
+    with claim(tmp_path / "demo") as folder:
+        folder.write_result({"loss": 3.0})
+    with RunFolder.claim(tmp_path / "demo", config_yaml="a: 2\n") as folder:
+        assert not folder.is_new and (folder.path / "config.yaml").read_text() == CONFIG
+        record_start(folder, config_yaml="a: 2\n", is_extended=True)
+        assert (folder.path / "config.yaml").read_text() == "a: 2\n" and not (folder.path / "result.json").exists()
+        assert json.loads((folder.path / "result.json.old-1").read_text()) == {"loss": 3.0}
 
 
 def test_incomplete_lineage_line_is_truncated(tmp_path: Path) -> None:

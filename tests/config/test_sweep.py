@@ -34,7 +34,7 @@ class Recorder:
         return [config.optim.lr for config in self.seen]
 
 
-def with_tokens(jobs: Sequence[Job]) -> tuple[list[Any], list[str]]:
+def with_tokens(jobs: Sequence[Job], states: object) -> tuple[list[Any], list[str]]:
     """Pretend that every job's token cache exists."""
     return [object()] * len(jobs), []
 
@@ -42,7 +42,7 @@ def with_tokens(jobs: Sequence[Job]) -> tuple[list[Any], list[str]]:
 @pytest.fixture(autouse=True)
 def _isolated_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
 
 
 def test_each_job_equals_the_single_run() -> None:
@@ -120,9 +120,7 @@ def test_failed_jobs_are_named_and_the_others_run(capsys: pytest.CaptureFixture[
 @pytest.mark.parametrize("code", [75, 130])
 def test_a_signal_that_stops_a_job_stops_the_sweep_with_its_code(code: int) -> None:
     train = Recorder({2.0: code})
-    with pytest.raises(SystemExit) as stop:
-        run_sweep(["optim.lr=2,3"], train=train)
-    assert stop.value.code == code and train.lrs == [2]
+    assert run_sweep(["optim.lr=2,3"], train=train) == code and train.lrs == [2]
 
 
 def test_invalid_job_rejects_the_sweep_before_any_job_runs() -> None:

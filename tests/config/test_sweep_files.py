@@ -189,7 +189,7 @@ def test_campaign_as_a_choice_suggests_the_campaign_command(group: str, campaign
 @pytest.mark.slow
 def test_hydras_own_sweeper_runs_the_jobs_that_were_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
     train = Recorder()
     assert run_sweep(["+sweep=demo_lr"], train=train) == 0
     assert train.seen == [job.config for job in plan_sweep(["sweep=demo_lr"])]

@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from llama_c4.run.packed_runs import run_pack
+
 TIMES = (
     *("seconds", "targets_per_second", "elapsed_targets_per_second"),
     *("training_seconds", "elapsed_seconds", "wait_seconds"),
@@ -31,6 +33,11 @@ class StopAt:
     @property
     def reason(self) -> str | None:
         return "a test" if self.requested else None
+
+
+def train_pack(jobs: Any, **options: Any) -> dict[str, int]:
+    """Train a pack, and return label → exit code."""
+    return {label: outcome.exit_code for label, outcome in run_pack(jobs, **options).items()}
 
 
 def records(run_dir: Path) -> list[dict[str, Any]]:

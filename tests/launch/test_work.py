@@ -28,7 +28,9 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
     def unit(name: str, call: str) -> WorkUnit:
         arguments = {"folder": str(tmp_path), "name": name}
-        return WorkUnit(label=name, call=f"tests.launch.units:{call}", arguments=arguments, reads=tmp_path / "state")
+        return WorkUnit(
+            label=name, call=f"tests.launch.units:{call}", arguments=arguments, reads=tmp_path / "state", digest=""
+        )
 
     def run(*names: str, on: str = "debug", num_jobs: int = 2, overrides: tuple[str, ...] = ()) -> int:
         work = {"measure": [unit(chr(97 + i), call) for i, call in enumerate(names)], "report": [unit("last", "works")]}
@@ -53,6 +55,13 @@ def test_units_run_once_and_a_repeated_command_prints_the_results_again(
         lines = capfd.readouterr().out.splitlines()
         assert "measure: 3 work units in 2 jobs" in lines and lines[-1] == "last is done"
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1] * 4
+
+
+def test_unit_whose_output_was_deleted_runs_again(run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("works", "works") == 0
+    next(tmp_path.glob("jobs/*/stages/report/results/0000.txt")).unlink()
+    assert run("works", "works") == 0 and capsys.readouterr().out.count("last is done") == 2
+    assert [calls(tmp_path, name) for name in ("a", "b", "last")] == [1, 1, 2]
 
 
 def test_only_failed_units_are_reported_and_rerun(run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

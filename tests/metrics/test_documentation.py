@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from llama_c4.checkpoint.run_folder import RunState
+from llama_c4.checkpoint.run_folder import Status
 from llama_c4.metrics.records import FIELDS_BY_KIND
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "runs.md").read_text(encoding="utf-8")
@@ -21,4 +21,4 @@ def test_every_field_of_a_record_is_documented(kind: str) -> None:
 
 
 def test_every_state_of_a_run_is_documented() -> None:
-    assert set(get_args(RunState)) <= NAMED
+    assert set(get_args(Status)) <= NAMED

@@ -11,7 +11,7 @@ import hashlib
 import json
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -40,18 +40,18 @@ from llama_c4.launch.search.optuna_study import reopen_study, seed_sampler
 from llama_c4.launch.search.search_space import SearchSpace
 from llama_c4.launch.search.sweeper_config import OPTUNA_SWEEPER
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
-from llama_c4.launch.sweeps.cost_forecast import check_data
+from llama_c4.launch.workload import check_runs
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import resolve_sweep_code_changes
-from llama_c4.run.hydra.job import read_loss
 from llama_c4.run.hydra.settings import make_launch_directory_importable
+from llama_c4.run.state import inspect_run, prepare_folder, raise_if_refused, read_loss
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
-from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
+from llama_c4.runtime.outcome import JobOutcome, report_outcomes
+from llama_c4.runtime.stop_signals import exit_on_stop_signal
 
 logger = get_logger(__name__)
 
-RunBatch = Callable[[Sequence[Job]], tuple[int, list[str]]]
-"""A function that runs jobs, and returns the exit code and one line per failed job."""
+RunBatch = Callable[[Sequence[Job]], Sequence[tuple[Job, JobOutcome]]]
+"""A function that runs jobs and returns their outcomes."""
 
 
 @dataclass
@@ -167,7 +167,9 @@ class Search:
                 (exit code 0).
         """
         self._run_batch = run_batch
-        if not self.folder.exists() and (errors := check_data(self._examples)):
+        if not self.folder.exists() and (
+            errors := check_runs(self._examples, [inspect_run(job.config, in_sweep=True) for job in self._examples])[1]
+        ):
             raise ConfigError(*errors)
         with exit_on_stop_signal(), ExitStack() as stack:
             try:
@@ -201,10 +203,12 @@ class Search:
             self._trials.append(trial := _Trial(number, overrides, loss=loss))
             with suppress(ConfigError):  # an invalid trial has no run folder
                 trial.job = self._plan_job(trial)
-        resolve_sweep_code_changes(
-            (trial.job.config for trial in self._trials if trial.job),
-            restart_hint="or choose another hydra.sweeper.study_name and run.output_dir (the study has the old losses)",
-        )
+        states = [inspect_run(trial.job.config, in_sweep=True) for trial in self._trials if trial.job]
+        edited = [state for state in states if state.code_changes]
+        hint = "or choose another hydra.sweeper.study_name and run.output_dir (the study has the old losses)"
+        raise_if_refused(*edited, restart_hint=hint)
+        for state in edited:
+            prepare_folder(state)
 
     def launch_trials(self, batch: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
         """Train the trials (given by their overrides) that have no result yet, and return one result per trial."""
@@ -217,10 +221,10 @@ class Search:
             except ConfigError as error:
                 logger.error(f"trial {trial.number} is invalid and counts as loss inf: {error}")
         sampler_state = random.getstate()  # training in this process reseeds the global generator
-        failures = self._train([trial.job for trial in trials if trial.job and trial.job.hydra_job_num == trial.number])
+        outcomes = self._train([trial.job for trial in trials if trial.job and trial.job.hydra_job_num == trial.number])
         random.setstate(sampler_state)
         self._trials += trials
-        return [self._collect_result(trial, failures) for trial in trials]
+        return [self._collect_result(trial, outcomes) for trial in trials]
 
     def _plan_job(self, trial: _Trial) -> Job:
         """Plan a trial's job, with a separate run folder. A trial that repeats an earlier config reuses that job."""
@@ -241,35 +245,36 @@ class Search:
         except UserError:  # the folder has no run yet, or a corrupt run, which training will report
             return False
 
-    def _train(self, jobs: Sequence[Job]) -> list[str]:
-        """Run the jobs that have neither finished nor diverged, and return the launcher's failure reports."""
-        resolve_sweep_code_changes(job.config for job in jobs)
-        pending = [job for job in jobs if job.config.run.on_finished == "restart" or read_loss(job.config) is None]
+    def _train(self, jobs: Sequence[Job]) -> dict[int, JobOutcome]:
+        """Run the jobs whose runs have not ended, and return job number → outcome."""
+        states = [inspect_run(job.config, in_sweep=True) for job in jobs]
+        pending = [job for job, state in zip(jobs, states, strict=True) if not state.has_ended]
+        for state in (state for state in states if state.has_ended):
+            prepare_folder(state)
         if not pending:
-            return []
-        # A launcher with a queue finds earlier submissions by a hash of the whole batch, and skips done jobs itself.
-        exit_code, failures = self._run_batch(pending if self._resources is None else jobs)
-        if exit_code in STOP_EXIT_CODES:
-            raise SystemExit(exit_code)
-        is_detached = self._resources is not None and self._resources.detach and not exit_code
-        if is_detached and any(read_loss(job.config) is None for job in pending):
+            return {}
+        # A launcher with a queue finds earlier submissions by a hash of the whole batch, and skips ended runs itself.
+        ended = self._run_batch(pending if self._resources is None else jobs)
+        if stopped := [(job.label, outcome) for job, outcome in ended if outcome.state == "stopped"]:
+            raise SystemExit(report_outcomes(stopped))
+        if not ended:  # the launcher has detached
             logger.info(
                 "the search needs these results to continue; run the same command again when the jobs have ended"
             )
             raise SystemExit(0)
-        return failures
+        return {job.hydra_job_num: outcome for job, outcome in ended}
 
-    def _collect_result(self, trial: _Trial, failures: Sequence[str]) -> JobReturn:
+    def _collect_result(self, trial: _Trial, outcomes: Mapping[int, JobOutcome]) -> JobReturn:
         job, name = trial.job, f"trial {trial.number} ({' '.join(trial.overrides)})"
         result = JobReturn(overrides=list(trial.overrides), status=JobStatus.COMPLETED)
-        result.return_value = trial.loss = math.inf if job is None else read_loss(job.config)
+        result.return_value = trial.loss = math.inf if job is None else read_loss(run_folder(job.config))
         if job is None:
             return result
         result.cfg = cast("DictConfig", OmegaConf.create(to_yaml(job.config)))
         result.working_dir = str(run_folder(job.config))
         if trial.loss is None:
-            reasons = [reason for line in failures if (reason := line.partition(f"({job.label}): ")[2])]
-            reason = reasons[0] if reasons else f"{result.working_dir} has no final validation loss"
+            reason = outcomes.get(job.hydra_job_num, JobOutcome("unknown")).reason
+            reason = reason or f"{result.working_dir} has no final validation loss"
             result.status = JobStatus.FAILED
             result.return_value = TrainingError(
                 f"{name} failed: {reason}\nRun the same command to resume. Raise hydra.sweeper.max_failure_rate "

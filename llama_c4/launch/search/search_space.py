@@ -13,7 +13,7 @@ from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.sweep import Job, expand_sweep, plan_jobs
-from llama_c4.run.estimate import check_job
+from llama_c4.run.checks import check_config
 
 NUM_ATTEMPTS = 12
 """Maximum number of random draws to find a valid trial; also the number of example values per interval or range."""
@@ -60,7 +60,7 @@ class SearchSpace:
         prefixes = {key: dimension.prefix for key, dimension in self.dimensions.items()}
         sampled = [prefixes.get(override.partition("=")[0], "") + override for override in overrides]
         try:
-            (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_job, job_nums=[number])
+            (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_config, job_nums=[number])
         except ConfigError as error:
             raise ConfigError(*(message.removeprefix("every job: ") for message in error.messages)) from error
         if not job.config.evaluation.full_at_end:

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import SlotRecord
 from llama_c4.launch.slurm.scheduler import PENDING_STATES, PREEMPTED, RUNNING_STATES, QueueEntry
-from llama_c4.launch.stages import DONE_STATES, TERMINAL_STATES, SlotState, SlotStatus
+from llama_c4.launch.stages import DONE_STATES, TERMINAL_STATES, SlotStatus
+from llama_c4.runtime.outcome import JobState
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ def resolve_status(
     """
     num_attempts = 0 if record is None else record.starts
     if submission is None or submission.job is None:
-        state: SlotState = "pending"
+        state: JobState = "pending"
         if submission is not None and submission.step == "deferred":
             state = "cancelled" if slot in submission.cancelled else "deferred"
         reason = "cancelled" if state == "cancelled" else ""
@@ -79,7 +80,7 @@ def resolve_status(
     )
 
 
-def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) -> tuple[SlotState, str]:
+def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) -> tuple[JobState, str]:
     if slurm_state in PENDING_STATES:
         return (
             ("pending", "")
@@ -100,7 +101,7 @@ def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) 
 
 def _infer_unlisted_state(
     submission: Submission, slot: int, current_record: SlotRecord | None, *, has_queue: bool
-) -> tuple[SlotState, str]:
+) -> tuple[JobState, str]:
     if slot in submission.cancelled:
         return "cancelled", "cancelled"
     if not has_queue:

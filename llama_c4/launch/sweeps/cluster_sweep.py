@@ -3,41 +3,31 @@
 All jobs are composed and validated first. Their resolved configs and Hydra settings are stored as files, and a
 submitted job receives only its slot (its index in the stage).
 
-The sweep's folder is named by a hash of its runs. Running the same command again therefore resubmits the unsuccessful
-jobs, monitors the running ones, and starts nothing twice. If another sweep has already submitted some of the runs, they
-are not submitted again, and the folder is named by a hash of the remaining runs.
+The sweep's folder is named by a hash of its runs. Running the same command again therefore resubmits the runs that
+have not ended, monitors the running ones, and starts nothing twice. If another sweep has already submitted some of the
+runs, they are not submitted again, and the folder is named by a hash of the remaining runs.
 """
 
 from __future__ import annotations
 
-import glob
 import hashlib
 import json
 import os
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from llama_c4.checkpoint.run_folder import OLD_LABEL
 from llama_c4.config.compose import to_yaml
-from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.job_order import JobRef
-from llama_c4.launch.monitor import collect_outcome, submit_and_wait
+from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
 from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.stages import TRAIN_CALL, Cluster, SlotStatus, Stage
+from llama_c4.launch.stages import TRAIN_CALL, SlotStatus, Stage
 from llama_c4.launch.stored_jobs import store_jobs
-from llama_c4.launch.sweeps.cost_forecast import (
-    check_data,
-    forecast_stages,
-    format_forecast,
-    predict_device,
-    read_throughputs,
-)
 from llama_c4.launch.sweeps.submitted_runs import (
     SWEEP_STAGE_NAME,
     SubmittedRun,
@@ -46,34 +36,30 @@ from llama_c4.launch.sweeps.submitted_runs import (
     read_planned_runs,
     wait_for_slots,
 )
-from llama_c4.launch.sweeps.trunk_plan import TrunkPlan, TrunkSource, find_queued_trunks, plan_trunks
+from llama_c4.launch.sweeps.trunk_plan import TrunkSource, find_queued_trunks, plan_trunks
 from llama_c4.log import get_logger
-from llama_c4.run.data_checks import is_finished
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.run.state import inspect_run
 from llama_c4.run.trunk_rules import describe_trunk, keeps_trunk
 from llama_c4.runtime.atomic_io import write_json, write_text
-from llama_c4.runtime.user_code.snapshot import list_targets
+from llama_c4.runtime.outcome import JobOutcome
 
 logger = get_logger(__name__)
 
 
-def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> tuple[int, list[str]]:
-    """Submit all jobs and, unless `launch.detach` is set, wait until they have ended.
+def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> Iterator[tuple[Job, JobOutcome]]:
+    """Submit the jobs and, unless `launch.detach` is set, wait for them and yield their outcomes.
 
     Args:
         on: The launcher's name.
         launch: The jobs' resources and launcher settings.
-    Returns:
-        The exit code (0, 1 if a job failed, or 75 if a job was stopped) and one line per failed job.
     Raises:
-        ConfigError: A job cannot run, or its run folder is used by a run with a different config.
+        ConfigError: A queued job uses one of the run folders with a different config.
         TrainingError: The scheduler rejected the jobs.
     """
     folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
-    stage = Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
     queued = find_queued_trunks(jobs, on=on)
-    _run_preflight(jobs, stage, cluster, plan_trunks([job.config for job in jobs], queued=queued))
     submitted = find_submitted(jobs, folder, on=on)
     if all(run.folder == folder for run in submitted):
         submitted = []  # `Cluster.submit` resumes this sweep's own folder
@@ -85,16 +71,20 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
         remaining = _restore_order(folder, remaining)
         write_plan(folder, remaining, queued)
         _link_folder(folder, remaining)
-        statuses = submit_and_wait(folder, [replace(stage, num_slots=len(remaining))], on=on, cluster=cluster)
+        stage = Stage(name=SWEEP_STAGE_NAME, num_slots=len(remaining), call=TRAIN_CALL, resources=launch)
+        reopen_jobs(
+            folder,
+            stage,
+            cluster,
+            lambda slot, state: inspect_run(remaining[slot].config, in_sweep=True).ended_as(state),
+        )
+        statuses = submit_and_wait(folder, [stage], on=on, cluster=cluster)
         ended = [(status, remaining[status.slot], folder) for status in statuses]
     if launch.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
-        return 0, []
+        return
     for other_folder, slots in other_sweeps.items():
         ended += [(status, slots[status.slot], other_folder) for status in wait_for_slots(other_folder, set(slots))]
-    exit_code, failed = collect_outcome([status for status, _, _ in ended])
-    return exit_code, [
-        _format_failure(status, job, sweep_folder) for status, job, sweep_folder in ended if status in failed
-    ]
+    yield from ((job, read_outcome(sweep_folder, status)) for status, job, sweep_folder in ended)
 
 
 def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[Path, dict[int, Job]]:
@@ -137,41 +127,11 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
             ) from error
 
 
-def _run_preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster, trunks: TrunkPlan) -> None:
-    """Log the cost forecast, and raise ConfigError if any job could not run."""
-    throughputs = read_throughputs(Path(jobs[0].config.run.output_dir))
-    device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)
-    logger.info(
-        format_forecast(
-            forecast_stages(
-                {SWEEP_STAGE_NAME: len(jobs)},
-                {SWEEP_STAGE_NAME: jobs},
-                user_rates={},
-                history=throughputs,
-                device=device,
-                trunks=trunks,
-                stages=[stage],
-            )
-        )
-    )
-    errors = [*cluster.check_stages([stage]), *check_data(jobs)]
-    for job in jobs:
-        try:
-            is_finished(job.config, run_folder(job.config))  # raises if the run folder is unusable
-        except UserError as error:
-            errors.append(f"job {job.number} ({job.label}): {error}")
-    if errors:
-        raise ConfigError(*errors)
-
-
 def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
     """Return the sweep's job folder: next to its runs, and named by a hash of the runs and the launcher."""
     # `recipe_identity` is the hash of the settings that affect a run's result.
     runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
-    # After a restart with new code, the earlier folder's jobs count as done, so the runs need another folder.
-    custom_runs = [run_folder(job.config) for job in jobs if any(list_targets(job.config))]
-    restarts = sum(len([*run.parent.glob(f"{glob.escape(run.name)}.{OLD_LABEL}-*")]) for run in custom_runs)
-    digest = hashlib.sha256(json.dumps([on, runs, restarts] if restarts else [on, runs]).encode()).hexdigest()
+    digest = hashlib.sha256(json.dumps([on, runs]).encode()).hexdigest()
     candidates = [directory / f"{on}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
     existing = [path for path in candidates if path.is_dir() and not path.is_symlink()]
     return (existing or [path for path in candidates if not path.is_symlink()] or candidates)[0]
@@ -209,10 +169,3 @@ def write_plan(folder: Path, jobs: Sequence[Job], queued: Sequence[TrunkSource] 
             predecessor = JobRef(folder.resolve(), source.job) if isinstance(source.job, int) else source.job
             runs[slot]["after"] = predecessor.to_json(folder)
     write_json(paths.plan, {"runs": runs})
-
-
-def _format_failure(status: SlotStatus, job: Job, folder: Path) -> str:
-    log = SlotPaths(folder, status.stage, status.slot).log
-    path = log if log.exists() else run_folder(job.config)
-    hint = f"; see {path}" if path.exists() else ""
-    return f"job {job.number} ({job.label}): {status.description.splitlines()[0]}{hint}"

@@ -1,4 +1,4 @@
-"""Forecast the time, disk space and memory of runs before they start, and check their token caches.
+"""Forecast the time, disk space and memory of runs before they start.
 
 All numbers are estimates. Times cover training only, and derive from a throughput in tokens per second. The throughput
 is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is unknown. A
@@ -15,42 +15,20 @@ from pathlib import Path
 from statistics import median
 from typing import Literal, Protocol
 
-from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
-from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count, format_duration
-from llama_c4.config.identity import diff_settings, select_settings
-from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.data.cache import TokenCache, get_token_dtype
-from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.launch.local_gpus import list_visible_gpus
 from llama_c4.launch.settings.world_size import set_world_size
 from llama_c4.launch.stages import Stage
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
-from llama_c4.model.accounting import get_parameter_shapes, num_non_embedding_parameters, num_parameters
-from llama_c4.model.speedrun_layout import parameter_shapes
+from llama_c4.model.accounting import num_parameters
 from llama_c4.results.run_summary import scan
-from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
-from llama_c4.run.estimate import build_run_plan, estimate_outer_state_bytes, estimate_run_memory
-from llama_c4.run.loggers import check_loggers
-from llama_c4.run.trunk_rules import keeps_trunk
-
-NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
-"""Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""
-NUM_RECOVERY_CHECKPOINTS = 2
-"""Periodic checkpoints that a run keeps while it trains. During gradient accumulation, they also hold the gradients."""
-CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
-LOADER_KEYS = (
-    "data.loader",
-    "data.shuffle_group_size",
-    "data.buffer_size_mib",
-    "data.fixed_tokens",
-    "data.passes",
-    "data.shuffle_blocks",
-)
-"""Keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
+from llama_c4.run.disk_space import estimate_disk_bytes, estimate_recovery_bytes
+from llama_c4.run.estimate import build_run_plan, estimate_run_memory
 
 Device = Literal["cpu", "cuda"]
 Throughputs = Mapping[tuple[int, int, int], Sequence[float]]
@@ -146,9 +124,6 @@ def forecast_stages(
         trunks: The WSD trunks that the runs share, if there is only one stage.
         stages: The launcher's job arrays, whose tasks are the ranks of the runs.
     """
-    unknown = sorted(set(user_rates) - {"", *runs})
-    if unknown:
-        raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(runs)}.")
     forecasts = [
         _forecast_stage(
             stage, num_jobs[stage], list_configs(planned, stage, stages), user_rates, history, device, lookup_benchmark
@@ -198,9 +173,7 @@ def _forecast_stage(
         rate=rate,
         source=source,
         disk_bytes=num_jobs * max(estimate_disk_bytes(config) for config in configs),
-        working_bytes=max(
-            NUM_RECOVERY_CHECKPOINTS * estimate_checkpoint_bytes(config, in_update=True) for config in configs
-        ),
+        working_bytes=max(map(estimate_recovery_bytes, configs)),
         memory_bytes=max(estimate_run_memory(config, run_device) for config in configs),
         device=run_device,
         omits_activations=any(isinstance(config.model, CustomModelConfig) for config in configs),
@@ -260,92 +233,10 @@ def read_throughputs(folder: Path) -> Throughputs:
     return rates
 
 
-def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> int:
-    """Estimate a checkpoint's size: every worker's weights and optimizer state, plus gradients if `in_update`."""
-    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
-    num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
-    if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
-        num_values -= num_non_embedding_parameters(config.model)
-    return (bytes_per_value * num_values + estimate_outer_state_bytes(config)) * (num_workers(config.topology) or 1)
-
-
-def estimate_disk_bytes(config: RunConfig) -> int:
-    """Estimate a finished run's size: final.pt, trunk.pt, epoch checkpoints and the recorded training dynamics."""
-    training = config.training
-    num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
-    workers = num_workers(config.topology) or 1
-    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
-    weight_bytes = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
-    num_checkpoints = (training.checkpoint_policy != "none") + keeps_trunk(config) + num_epoch_checkpoints
-    checkpoint_bytes = num_checkpoints * estimate_checkpoint_bytes(config) + num_epoch_checkpoints * weight_bytes
-    return checkpoint_bytes + estimate_dynamics_bytes(config)
-
-
-def estimate_dynamics_bytes(config: RunConfig) -> int:
-    """Estimate the size of the stored gradients, updates and token losses. Other `dynamics` output is negligible."""
-    dynamics, updates = config.dynamics, range(1, build_run_plan(config).num_updates + 1)
-    num_excluded = sum(
-        size for name, size in _count_parameter_elements(config.model).items() if name in dynamics.files_without
-    )
-    num_stored = num_parameters(config.model) - num_excluded
-    vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
-    loss_bytes = get_token_dtype(config.model.vocab_size).itemsize * (config.data.fixed_tokens or 0)
-    files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
-    return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)
-
-
-def _count_parameter_elements(model: ModelConfig) -> dict[str, int]:
-    """Count the elements of each named parameter without building the model, which would import torch."""
-    if isinstance(model, CustomModelConfig):  # unknown, so files are forecast at their full size
-        return {}
-    shapes = parameter_shapes(model) if isinstance(model, SpeedrunConfig) else get_parameter_shapes(model)
-    return {name: math.prod(shape) for name, shape in shapes.items()}
-
-
-def check_data(runs: Sequence[ForecastRun]) -> list[str]:
-    """Return the errors that `open_data` finds in the runs' token caches."""
-    return open_data(runs)[1]
-
-
-def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list[str]]:
-    """Open the token caches of all unfinished runs. Runs with the same data settings share one open cache.
-
-    Returns:
-        Each run's training plan (batch schedule) and token cache (None if the run is finished or its cache is
-        unusable), and one error per unusable cache. The error includes the command that prepares the cache for the run
-        that needs the most tokens.
-    """
-    run_inputs: list[RunInputs | None] = [None] * len(runs)
-    caches: dict[object, TokenCache] = {}
-    errors: dict[str, tuple[dict[str, object], str]] = {}
-    unfinished = [index for index, run in enumerate(runs) if not is_done(run.config)]
-    for logging in dict.fromkeys(runs[index].config.logging for index in unfinished):
-        check_loggers(logging)
-    plans = {index: build_run_plan(runs[index].config) for index in unfinished}
-    for index in sorted(unfinished, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
-        config, plan = runs[index].config, plans[index]
-        cache_dir, cache_key = config.data.cache_dir, (repr(config.data), repr(config.model), plan.total_blocks)
-        try:
-            caches[cache_key] = caches.get(cache_key) or open_run_inputs(config, runs[index].overrides).cache
-            run_inputs[index] = RunInputs(plan, caches[cache_key])
-        except DataError as error:
-            settings = select_settings(config, "recipe")  # the settings that affect the result
-            first_settings, _ = errors.setdefault(cache_dir, (settings, str(error)))
-            conflicts = [
-                key
-                for key in diff_settings(first_settings, settings)
-                if key.startswith(CACHE_KEY_PREFIXES) and key not in LOADER_KEYS
-            ]
-            if conflicts:
-                key = "data.name" if "data.name" in conflicts else conflicts[0]
-                hint = f"Use one cache per value, such as data.cache_dir='{cache_dir}-${{{key}}}'"
-                message = f"data.cache_dir={cache_dir}: one cache cannot serve several values of {key}. {hint}"
-                errors[cache_dir] = first_settings, message
-    return run_inputs, [message for _, message in errors.values()]
-
-
 def format_forecast(forecasts: Sequence[Forecast]) -> str:
     """Format a table of each stage's jobs, model size, tokens, time, disk space and memory, with totals."""
+    if not forecasts:
+        return "all runs have already ended"
     header = ("stage", "jobs", "parameters", "targets/run", "targets/s", "time/run", "time", "disk", "memory/run")
     rows = [header, *(_format_row(f) for f in forecasts)]
     hours = [f.hours for f in forecasts]

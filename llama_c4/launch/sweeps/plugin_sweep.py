@@ -31,10 +31,11 @@ from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydr
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.sweep import Job
 from llama_c4.launch.search.sweeper_config import check_plugin
-from llama_c4.launch.sweeps.basic_sweep import Train, try_job
+from llama_c4.launch.sweeps.basic_sweep import Train, train_job
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
-from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, STOP_EXIT_CODES, STOP_SIGNALS, StopRequest
+from llama_c4.runtime.outcome import JobOutcome
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, STOP_SIGNALS, StopRequest
 
 logger = get_logger(__name__)
 
@@ -61,16 +62,17 @@ def check_plugin_launcher(config: DictConfig) -> None:
             )
 
 
-def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
-    """Train all jobs, and return the exit code and one line per failed job.
+def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> Iterator[tuple[Job, JobOutcome]]:
+    """Train the jobs and yield their outcomes.
 
     Raises:
         TrainingError: The launcher itself failed, for example because a worker was killed.
+        SystemExit: This process received a stop signal.
     """
     config, task = _build_launcher_config(jobs), _Task(jobs, train)
     context = HydraContext(config_loader=_PlaceholderLoader(), callbacks=Callbacks())
     hydra_config: Any = HydraConfig.instance()  # restored below, as a job run in this process replaces it
-    outcomes: list[tuple[int, str]] = []
+    outcomes: list[JobOutcome] = []
     with _forward_signals() as stop_codes:
         try:
             launcher = Plugins.instance().instantiate_launcher(hydra_context=context, task_function=task, config=config)
@@ -84,16 +86,10 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]
                 ) from error
         finally:
             Singleton._instances[HydraConfig] = hydra_config
-    failures = [
-        f"job {job.hydra_job_num} ({job.label}): {reason}"
-        for job, (exit_code, reason) in zip(jobs, outcomes, strict=not stop_codes)
-        if exit_code not in (0, *STOP_EXIT_CODES)
-    ]
-    stop_codes += [exit_code for exit_code, _ in outcomes if exit_code in STOP_EXIT_CODES]
-    if stop_codes:
+    if stop_codes:  # the signal ends the sweep with its own exit code, whatever the workers have reported
         logger.error("the sweep was stopped; run the same command to resume")
-        return stop_codes[0], failures
-    return (1 if failures else 0), failures
+        raise SystemExit(stop_codes[0])
+    yield from zip(jobs, outcomes, strict=True)
 
 
 def _build_launcher_config(jobs: Sequence[Job]) -> DictConfig:
@@ -134,20 +130,19 @@ class _Task:
         self._jobs = list(zip(jobs, hydra_jobs, strict=True))
         self._train, self._driver_pid, self._stop_code = train, os.getpid(), 0
 
-    def __call__(self, placeholder: DictConfig) -> tuple[int, str]:
+    def __call__(self, placeholder: DictConfig) -> JobOutcome:
         if os.getppid() == self._driver_pid:
             self._stop_code = self._stop_code or _listen_in_worker().exit_code
         if self._stop_code:
-            return self._stop_code, "not started"
+            return JobOutcome("stopped", "not started", self._stop_code)
         job, hydra_job = self._jobs[placeholder.job]
-        logger.info(f"[{job.number + 1}/{len(self._jobs)}] job {job.hydra_job_num}: {job.label}")
-        exit_code, reason = try_job(hydra_job, partial(self._train, job.config, None))
+        outcome = train_job(job, hydra_job, partial(self._train, job.config, None), num_jobs=len(self._jobs))
         sys.stdout.flush()
-        if exit_code in STOP_EXIT_CODES:
-            self._stop_code = exit_code
+        if outcome.state == "stopped":
+            self._stop_code = outcome.exit_code
             if os.getppid() == self._driver_pid:  # later jobs get a new copy of the task, so flag the process
                 signal.raise_signal(signal.SIGTERM)
-        return exit_code, reason
+        return outcome
 
 
 @cache

@@ -18,14 +18,13 @@ from llama_c4.config.formatting import quote_path
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.launch.clusters import load_cluster
-from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.manifest import find_latest_submission, read_manifest
 from llama_c4.launch.paths import JOB_MANIFEST_FILE, SlotPaths, read_record
 from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.launch.stages import DONE_STATES, SlotStatus
 from llama_c4.log import get_logger
-from llama_c4.run.data_checks import is_done
-from llama_c4.run.hydra.job import read_loss
+from llama_c4.run.state import inspect_run
 from llama_c4.runtime.atomic_io import read_json
 
 logger = get_logger(__name__)
@@ -107,17 +106,21 @@ def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> 
         if (job := jobs_by_run_folder.get(Path(submission.cwd, run["run"]).resolve()))
     }
     done = {
-        slot
+        slot: record.state
         for slot in jobs
-        if (record := read_record(SlotPaths(folder, SWEEP_STAGE_NAME, slot))) and record.state in DONE_STATES
+        if (record := read_record(SlotPaths(folder, SWEEP_STAGE_NAME, slot)))
+        and record.state in DONE_STATES
+        and (latest := find_latest_submission(submissions, SWEEP_STAGE_NAME, slot))
+        and latest.name == record.submission
     }
     active = (
-        load_cluster(submission.cluster).find_active(folder, submission.as_stage) - done
+        load_cluster(submission.cluster).find_active(folder, submission.as_stage) - done.keys()
         if jobs.keys() - done
         else set()
     )
     for slot, job in jobs.items():
-        if slot not in active and not (slot in done and submission.cluster == on and _has_result(job)):
+        is_done = slot in done and submission.cluster == on
+        if slot not in active and not (is_done and inspect_run(job.config, in_sweep=True).ended_as(done[slot])):
             continue
         config_file = folder / plan[slot]["config"]
         # "recipe" is the hash of the settings that affect the run's result.
@@ -129,10 +132,6 @@ def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> 
                 f"{run_folder(job.config)}: a queued or running job trains another recipe there ({changes}). Choose "
                 f"another hydra.sweep.dir or run.name, or run `llama-c4 jobs {quote_path(folder)} --cancel`."
             )
-
-
-def _has_result(job: Job) -> bool:
-    return job.config.run.on_finished != "restart" and (read_loss(job.config) is not None or is_done(job.config))
 
 
 def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:

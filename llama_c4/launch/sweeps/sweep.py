@@ -27,20 +27,24 @@ from llama_c4.launch.search.sweeper_config import BASIC_SWEEPER, check_same_swee
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.schema import LaunchConfig, split_launch
 from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
+from llama_c4.launch.stages import TRAIN_CALL, Stage
 from llama_c4.launch.sweeps.basic_sweep import Train, run_basic_sweep
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
-from llama_c4.launch.sweeps.cost_forecast import open_data
+from llama_c4.launch.sweeps.cost_forecast import format_forecast
+from llama_c4.launch.sweeps.packed_sweep import run_packed_sweep
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
-from llama_c4.launch.sweeps.trunk_plan import order_in_waves, plan_trunks
+from llama_c4.launch.sweeps.submitted_runs import SWEEP_STAGE_NAME
+from llama_c4.launch.sweeps.trunk_plan import find_queued_trunks, order_in_waves, plan_trunks
 from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_widening, split_widen
+from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import resolve_sweep_code_changes
+from llama_c4.run.checks import check_config
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra.job import check_job_settings, load_callbacks
 from llama_c4.run.hydra.job_logging import configure_logging
 from llama_c4.run.hydra.settings import read_logging
-from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
+from llama_c4.run.state import prepare_folder
+from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 
 logger = get_logger(__name__)
 
@@ -69,6 +73,20 @@ class Sweep:
     widening: Widening | None
     search: Search | None
 
+    def describe_workload(self, jobs: Sequence[Job]) -> Workload:
+        """Describe some jobs of this sweep for the checks and the forecast."""
+        cluster, launch = None if self.launch is None else self.launcher, self.launch
+        queued = [] if cluster is None else find_queued_trunks(jobs, on=cluster)
+        return Workload(
+            runs={SWEEP_STAGE_NAME: jobs},
+            outputs=Path(jobs[0].config.run.output_dir),
+            cluster=cluster,
+            stages=[]
+            if launch is None
+            else [Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)],
+            trunks=plan_trunks([job.config for job in jobs], queued=queued),
+        )
+
 
 def read_sweep(overrides: list[str]) -> Sweep:
     """Compose and validate a sweep without writing anything.
@@ -83,7 +101,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
     with use_as_hydra_config(config):
         check_sweeper(config)
     space = None if config.hydra.sweeper._target_ == BASIC_SWEEPER else read_search_space(job_overrides)
-    jobs = plan_sweep(job_overrides, check=check_job) if space is None else plan_examples(space)
+    jobs = plan_sweep(job_overrides, check=check_config) if space is None else plan_examples(space)
     if space is not None and str(max_extensions := widen or read_widen(jobs[0].overrides) or 0) != "0":
         raise ConfigError(f"widen={max_extensions}: applies only to grids. Set widen=0 and search a wider interval.")
     widening = read_widening(widen, jobs)
@@ -115,8 +133,8 @@ def read_sweep(overrides: list[str]) -> Sweep:
 def run_sweep(overrides: list[str], *, train: Train) -> int:
     """Run a grid or a search.
 
-    All jobs of a grid and their token caches are validated before the first job starts. A failed job is reported and
-    the others continue; a job that a signal stopped ends the sweep.
+    All jobs of a grid, their folders and their token caches are validated before the first job starts. A failed job is
+    reported and the others continue; a job that a signal stopped ends the sweep.
 
     Args:
         overrides: The command-line overrides.
@@ -124,9 +142,9 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
     Returns:
         0, 1 if a job failed, or the exit code of a stopped job.
     Raises:
-        ConfigError: `read_sweep` rejected the sweep, or a token cache is missing.
+        ConfigError: `read_sweep` rejected the sweep, or a run folder or a token cache is unusable.
         TrainingError: A search or a third-party launcher failed.
-        SystemExit: A signal stopped a job in this process, or a search stopped or detached (see `Search.run`).
+        SystemExit: A signal stopped the launcher, or a search stopped or detached (see `Search.run`).
     """
     sweep = read_sweep(overrides)
     config = sweep.config
@@ -143,7 +161,7 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
         callbacks = load_callbacks(config)
         callbacks.on_multirun_start(**callback_args)
         try:
-            return sweep.search.run(partial(_run_batch, sweep, train)) if sweep.search else _run_grid(sweep, train)
+            return sweep.search.run(partial(_run_jobs, sweep, train)) if sweep.search else _run_grid(sweep, train)
         finally:
             callbacks.on_multirun_end(**callback_args)
 
@@ -161,68 +179,62 @@ def _silence_launch_logs() -> Iterator[None]:
 
 def _run_grid(sweep: Sweep, train: Train) -> int:
     logger.info(f"sweep of {format_count(len(sweep.jobs), 'job')}; runs that are already finished are skipped")
-    exit_code, failures = _run_in_batches(sweep, sweep.jobs, train)
+    outcomes = _run_jobs(sweep, train, sweep.jobs)
     jobs, widening = list(sweep.jobs), sweep.widening
     rounds_left = widening.max_extensions if widening else 0
     while (
         widening
-        and exit_code not in STOP_EXIT_CODES
+        and not _is_stopped(outcomes)
         and (new_overrides := extend_grid(jobs, widening.key, may_grow=rounds_left > 0))
     ):
         try:
-            new_jobs = plan_jobs(new_overrides, check=check_job, earlier=jobs)
+            new_jobs = plan_jobs(new_overrides, check=check_config, earlier=jobs)
         except ConfigError as error:
             logger.error(f"cannot extend the grid, because the new runs are invalid: {error}")
             break
-        new_exit_code, new_failures = _run_in_batches(sweep, new_jobs, train)
-        exit_code, failures, rounds_left = new_exit_code or exit_code, failures + new_failures, rounds_left - 1
-        jobs += new_jobs
-    if failures:
-        logger.error("\n  ".join([f"{len(failures)} of {len(jobs)} jobs failed:", *failures]))
-    return exit_code
+        outcomes += _run_jobs(sweep, train, new_jobs)
+        jobs, rounds_left = jobs + new_jobs, rounds_left - 1
+    return report_outcomes([(f"job {job.hydra_job_num} ({job.label})", outcome) for job, outcome in outcomes])
 
 
-def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
-    """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time, shorter WSD runs before longer."""
-    if read_rank_info().rank == 0:  # it may move run folders
-        resolve_sweep_code_changes(job.config for job in jobs)
-    trunks = plan_trunks([job.config for job in jobs])
-    for line in trunks.describe() if sweep.launch is None else ():  # other launchers log it with their forecast
+def _is_stopped(outcomes: Sequence[tuple[Job, JobOutcome]]) -> bool:
+    return any(outcome.state == "stopped" for _, outcome in outcomes)
+
+
+def _run_jobs(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> list[tuple[Job, JobOutcome]]:
+    """Check the jobs, apply restarts and accepted edits, and launch the jobs, shorter WSD runs before longer.
+
+    Returns:
+        The outcomes of the jobs, other than those that were detached or not reached before a stop.
+    """
+    workload = sweep.describe_workload(jobs)
+    assert workload.trunks is not None
+    for line in workload.trunks.describe() if sweep.launch is None else [format_forecast(workload.forecast())]:
         logger.info(line)
-    waves = order_in_waves(jobs, trunks)
+    inputs = dict(zip((job.hydra_job_num for job in jobs), workload.require_valid(), strict=True))
+    for state in workload.states[SWEEP_STAGE_NAME] if read_rank_info().rank == 0 else ():
+        prepare_folder(state)
+    waves = order_in_waves(jobs, workload.trunks)
     if sweep.launcher is not None:  # only a third-party launcher cannot keep the order within a batch
         waves = [[job for wave in waves for job in wave]]
-    batch_size = sweep.config.hydra.sweeper.get("max_batch_size") or len(jobs)
-    batches = [wave[start : start + batch_size] for wave in waves for start in range(0, len(wave), batch_size)]
-    if len(batches) > 1:
-        _open_caches(jobs)  # report the missing caches of later batches now
-    exit_code, failures = 0, list[str]()
-    for batch in batches:
-        batch_exit_code, batch_failures = _run_batch(sweep, train, batch)
-        exit_code, failures = batch_exit_code or exit_code, failures + batch_failures
-        if exit_code in STOP_EXIT_CODES:
+    batch_size = (None if sweep.search else sweep.config.hydra.sweeper.get("max_batch_size")) or len(jobs)
+    outcomes: list[tuple[Job, JobOutcome]] = []
+    for batch in (wave[start : start + batch_size] for wave in waves for start in range(0, len(wave), batch_size)):
+        logging.getLogger("hydra").info("Launching %s", format_count(len(batch), "job"))
+        batch = [replace(job, number=number) for number, job in enumerate(batch)]
+        outcomes += _launch(sweep, train, batch, [inputs[job.hydra_job_num] for job in batch])
+        if _is_stopped(outcomes):
             break
-    return exit_code, failures
+    return outcomes
 
 
-def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, list[str]]:
-    """Run jobs with the sweep's launcher, and return the exit code and one line per failed job."""
-    jobs = [replace(job, number=number) for number, job in enumerate(jobs)]
-    logging.getLogger("hydra").info("Launching %s", format_count(len(jobs), "job"))
-    if sweep.launcher is not None and sweep.launch is not None:
-        return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
-    run_inputs = _open_caches(jobs)
+def _launch(
+    sweep: Sweep, train: Train, jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]
+) -> Iterator[tuple[Job, JobOutcome]]:
     if sweep.launcher is None:
         return run_plugin_sweep(jobs, train)
+    if sweep.launch is not None:
+        return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
     if sweep.launcher == "packed":
-        from llama_c4.launch.sweeps.packed_sweep import run_packed_sweep
-
         return run_packed_sweep(jobs, run_inputs)
     return run_basic_sweep(jobs, run_inputs, train)
-
-
-def _open_caches(jobs: Sequence[Job]) -> list[RunInputs | None]:
-    run_inputs, errors = open_data(jobs)
-    if errors:
-        raise ConfigError(*errors)
-    return run_inputs

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import TRUNK_FILE, list_checkpoints
+from llama_c4.checkpoint.paths import TRUNK_FILE
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
@@ -25,8 +25,8 @@ from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.sweeps.submitted_runs import list_sweep_folders, read_planned_runs
 from llama_c4.metrics.formatting import format_compact
-from llama_c4.run.data_checks import is_done
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.state import inspect_run
 from llama_c4.run.trunk_rules import (
     Trunk,
     describe_trunk,
@@ -89,7 +89,8 @@ class TrunkPlan:
 def plan_trunks(configs: Sequence[RunConfig], *, queued: Sequence[TrunkSource] = ()) -> TrunkPlan:
     """Choose the longest trunk for each run that has not started, among the saved, queued and planned trunks."""
     plan = TrunkPlan(len(configs), sum(build_run_plan(config).total_targets for config in configs))
-    pending = {index: config for index, config in enumerate(configs) if shares_trunks(config) and not is_done(config)}
+    states = {i: inspect_run(config, in_sweep=True) for i, config in enumerate(configs) if shares_trunks(config)}
+    pending = {index: state.config for index, state in states.items() if not state.has_ended}
     plan.reasons.update(reason for config in pending.values() if (reason := find_obstacle(config)))
     trunks = {index: trunk for index, config in pending.items() if (trunk := describe_trunk(config))}
     folders = {index: run_folder(configs[index]).resolve() for index in trunks}
@@ -104,7 +105,7 @@ def plan_trunks(configs: Sequence[RunConfig], *, queued: Sequence[TrunkSource] =
         candidates[source.folder.parent, source.trunk.recipe].append(source)
     for index, own in trunks.items():
         config, reason = configs[index], None
-        if list_checkpoints(folders[index]) and config.run.on_finished != "restart":
+        if states[index].resumes:
             continue
         shorter = [source for source in candidates[folders[index].parent, own.recipe] if source.trunk.precedes(own)]
         for source in sorted(shorter, key=lambda source: -source.trunk.update):  # stable, so a saved trunk wins a tie

@@ -26,14 +26,11 @@ from hydra._internal.callbacks import Callbacks
 from hydra.core.utils import JobReturn, JobStatus
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.checkpoint.paths import STATUS_FILE
-from llama_c4.checkpoint.run_folder import RESULT_FILE, read_status
+from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
-from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
-from llama_c4.metrics.records import from_strict
 from llama_c4.run.hydra.description import HydraJob, build_full_config, build_run_nodes, describe_job
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging
 from llama_c4.run.hydra.output_dir import select_task_config, warn_about_dropped_settings, write_output
@@ -46,10 +43,10 @@ from llama_c4.run.hydra.settings import (
     read_job_settings,
     read_logging,
 )
-from llama_c4.runtime.atomic_io import read_json
+from llama_c4.run.state import read_loss
 from llama_c4.runtime.torchrun_env import override_environment, read_rank_info, share_startup_errors
 
-__all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "read_loss", "run_hydra_job"]
+__all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "run_hydra_job"]
 
 logger = get_logger(__name__)
 
@@ -267,7 +264,7 @@ def _build_return(active: ActiveJob, failure: BaseException | None) -> JobReturn
     elif failure is not None:
         value = failure
     elif (status := read_status(active.folder))["state"] in ("finished", "diverged"):
-        value = _read_folder_loss(active.folder)
+        value = read_loss(active.folder)
     else:
         value = (StoppedError if status["state"] == "interrupted" else TrainingError)(status["message"])
     hydra_config = OmegaConf.masked_copy(active.full_config, "hydra")
@@ -281,18 +278,3 @@ def _build_return(active: ActiveJob, failure: BaseException | None) -> JobReturn
         status=JobStatus.FAILED if isinstance(value, BaseException) else JobStatus.COMPLETED,
         _return_value=value,
     )
-
-
-def read_loss(config: RunConfig) -> float | None:
-    """Read a job's return value: the final validation loss in nats, inf if it diverged, None if it has no loss."""
-    return _read_folder_loss(run_folder(config))
-
-
-def _read_folder_loss(folder: Path) -> float | None:
-    state = read_status(folder)["state"] if (folder / STATUS_FILE).is_file() else None
-    if state != "finished":
-        return math.inf if state == "diverged" else None
-    loss = from_strict(read_json(folder / RESULT_FILE)).get("loss")
-    if loss is None:
-        return None
-    return float(loss) if math.isfinite(loss) else math.inf

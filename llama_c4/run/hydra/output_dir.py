@@ -8,7 +8,10 @@ from pathlib import Path
 import yaml
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.checkpoint.paths import ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, HYDRA_FILE, RECOVERY_FOLDER, STEP_FOLDERS
+from llama_c4.checkpoint.paths import (
+    HYDRA_FILE,
+    RUN_NAMES,
+)
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.log import get_logger
@@ -18,17 +21,11 @@ logger = get_logger(__name__)
 
 FILE_HEADER = "# Written by llama_c4"
 """Marks the files that llama_c4 wrote. A user's Hydra application may have written its own to the same directory."""
-_RESERVED_NAMES = {
-    *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, *STEP_FOLDERS)),
-    *(f"{name}.json" for name in ("best", "environment", "result", "samples", "status")),
-    *(f"{name}.jsonl" for name in ("evaluations", "lineage", "metrics")),
-    *(".lock", "code", "config.yaml", "dynamics", "final.pt", "other_caches", "run.log", "tasks", "validation_sums"),
-}
 
 
 def is_reserved(relative: Path) -> bool:
     """Return whether a path relative to the run folder is that folder or belongs to the run's own files."""
-    return not relative.parts or relative.parts[0] in _RESERVED_NAMES
+    return not relative.parts or relative.parts[0] in RUN_NAMES
 
 
 def locate_output(folder: Path, subdir: str | None) -> Path | None:

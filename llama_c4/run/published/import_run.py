@@ -29,7 +29,7 @@ from llama_c4.log import get_logger
 from llama_c4.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
 from llama_c4.published.readers.files import RECORDS_FILE
 from llama_c4.results.run_summary import find_run_folders
-from llama_c4.run.data_checks import is_finished
+from llama_c4.run.state import inspect_run, raise_if_refused
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error
 
 logger = get_logger(__name__)
@@ -149,7 +149,7 @@ def resolve_resume_folder(path: Path) -> Path:
     config = load_config(published, ["run.on_finished=skip"])
     folder = run_folder(config)
     if folder.exists():
-        is_finished(config, folder)  # raises if the folder holds another run
+        raise_if_refused(inspect_run(config, folder))  # it may hold another run
         return folder
     try:
         with atomic_folder(folder) as temp_folder:

@@ -6,7 +6,6 @@ The run then saves this state as its first recovery checkpoint, so it never need
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -17,8 +16,7 @@ from torch import Tensor
 from llama_c4.checkpoint.conventions import Conventions
 from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.origin import find_runs_from, get_source
-from llama_c4.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, list_checkpoints
-from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.checkpoint.paths import TOKENIZER_FILE
 from llama_c4.checkpoint.weights import StoredWeights
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
 from llama_c4.config.schema import RunConfig
@@ -127,17 +125,6 @@ class Start:
             cache.identity,
             *cache.ancestors,
         }
-
-
-def needs_source(config: RunConfig, run_dir: Path) -> bool:
-    """Check whether a run has a source and is about to start from it, instead of resuming or being skipped."""
-    if get_source(config.training) is None:
-        return False
-    with suppress(CheckpointError):  # a corrupt status is reported when the folder is locked
-        is_finished = (run_dir / CONFIG_FILE).exists() and read_status(run_dir)["state"] == "finished"
-        if is_finished and not config.training.extend:
-            return config.run.on_finished == "restart"
-    return not list_checkpoints(run_dir)
 
 
 def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Source | None = None) -> Start:

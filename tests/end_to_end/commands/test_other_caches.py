@@ -92,6 +92,16 @@ def test_a_test_set_gives_the_right_loss_and_leaves_the_validation_alone(command
     assert get_final_loss(read_run(Path("outputs/a"))) is None and read_run(Path("outputs/a")).evaluated is None
 
 
+def test_a_launcher_evaluates_again_after_the_cache_is_replaced(command: Any) -> None:
+    def evaluate(*launcher: str) -> float:
+        return parse_loss(command("evaluate", "outputs/a/final.pt", "data.cache_dir=test", *launcher))
+
+    old_loss = evaluate("hydra/launcher=debug")
+    shutil.rmtree("test")
+    prepare("test", "data.validation_files=b.jsonl.gz", "data.tokenizer=outputs/a")
+    assert evaluate("hydra/launcher=debug") == evaluate() != old_loss
+
+
 def test_a_moved_cache_is_still_the_own_validation(command: Any) -> None:
     Path("cache-a").rename("moved")
     assert "of moved, the training cache" in command("evaluate", "outputs/a", "data.cache_dir=moved")

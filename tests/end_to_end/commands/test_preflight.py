@@ -13,6 +13,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.profiling.records import BENCHMARKS_FILE, add_record
 from llama_c4.run.build import check_tuning, describe_tuning_setup
+from llama_c4.run.estimate import describe_workload
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.campaign.slots import write_run
 
@@ -32,13 +33,13 @@ def test_all_errors_are_reported_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("llama_c4.run.memory_fit.read_total_memory", lambda device: 2**34)  # machine-independent
-    monkeypatch.setattr("llama_c4.campaign.preflight.shutil.disk_usage", lambda path: SimpleNamespace(free=2**34))
-    large = ["model=500m", "runtime=cpu", "training.micro_batch_size=1024", "dynamics.updates=1", "data=markov"]
-    large += ["training.batch_tokens=1048576", "dynamics.stored_dtype=float32"]
-    paths = [f"data.cache_dir={tmp_path / 'none'}", f"run.output_dir={tmp_path}"]
-    assert main(["preflight", *large, *paths, "runtime.tuned_for=another machine"]) == 2
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=2**34, total=2**40))
+    large = ["model=500m", "runtime=cpu", "training.micro_batch_size=1024", "training.batch_tokens=1048576"]
+    args = [*large, "data=markov", f"data.cache_dir={tmp_path / 'none'}", f"run.output_dir={tmp_path}"]
+    tuned_for = f"another machine, torch 2, {describe_workload(compose_config(args))}, float32"
+    assert main(["preflight", *args, f"runtime.tuned_for='{tuned_for}'"]) == 2
     error = capsys.readouterr().err
-    for fragment in ("4 errors", "another machine", "GiB on cpu", "`llama-c4 prepare model=500m", "run.output_dir: "):
+    for fragment in ("3 errors", "another machine", "GiB on cpu", "`llama-c4 prepare model=500m"):
         assert fragment in error
 
 

@@ -17,7 +17,7 @@ from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.run.estimate import check_job
+from llama_c4.run.checks import check_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.atomic_io import read_json
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
@@ -125,7 +125,7 @@ def test_error_comes_at_submission_and_before_the_first_update(
 ) -> None:
     config = compose_config([*micro, *overrides])
     with pytest.raises(ConfigError, match=fragment):
-        check_job(config)
+        check_config(config)
     with pytest.raises(ConfigError, match=fragment):
         run_training(config, stop=StopAt(None))
     assert not list(tmp_path.rglob("metrics.jsonl"))

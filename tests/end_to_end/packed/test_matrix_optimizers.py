@@ -9,12 +9,11 @@ import pytest
 from llama_c4.checkpoint.weights import load_optimizer, load_weights
 from llama_c4.config.compose import compose_config
 from llama_c4.config.packed_runs import compute_pack_key
-from llama_c4.run.packed_runs import run_pack
 from llama_c4.run.train import run_training
 from tests.end_to_end.packed import test_pack as packs
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, result, run
 from tests.end_to_end.packed.test_packed_ranks import assert_close, assert_same_run, build_overrides, train_each
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -33,7 +32,7 @@ def test_lanes_match_ordinary_runs_and_exchange_checkpoints_with_them(micro_cach
     packs.train_solo(micro_cache, tmp_path / "solo", *ANVIL, *UNTIED, lanes=lanes)
     jobs = packs.jobs(micro_cache, tmp_path / "packed", *ANVIL, *UNTIED, lanes=lanes)
     assert [run_training(job.config, stop=StopAt(5)) for job in jobs] == [75, 75]
-    assert run_pack(jobs, stop=StopAt(7)) == {"a": 75, "b": 75}
+    assert train_pack(jobs, stop=StopAt(7)) == {"a": 75, "b": 75}
     assert [run_training(job.config) for job in jobs] == [0, 0]
     for label in lanes:
         actual, expected = (final_parts(tmp_path / folder / label)["engine"] for folder in ("packed", "solo"))

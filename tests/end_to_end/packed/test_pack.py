@@ -13,7 +13,6 @@ import torch
 
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import compose_config
-from llama_c4.config.errors import ConfigError, DataError, TrainingError
 from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
 from llama_c4.run.packed_runs import PackedRun, run_pack
 from llama_c4.run.train import run_training
@@ -21,7 +20,7 @@ from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.trainer.packed import PackedEngine
 from tests.end_to_end.conftest import micro_overrides
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 
 LANES = {
     "a": ["optim.lr=1e-3"],
@@ -76,7 +75,7 @@ def assert_same_run(packed: Path, solo: Path) -> None:
 
 @pytest.mark.slow
 def test_each_lane_matches_its_solo_run(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
-    codes = run_pack(jobs(micro_cache, tmp_path / "packed"))
+    codes = train_pack(jobs(micro_cache, tmp_path / "packed"))
     assert codes == dict.fromkeys(LANES, 0)
     for label in LANES:
         assert_same_run(tmp_path / "packed" / label, solo / label)
@@ -86,19 +85,19 @@ def test_each_lane_matches_its_solo_run(micro_cache: Path, solo: Path, tmp_path:
 def test_diverging_lane_does_not_affect_other_lanes(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     lanes = {"a": LANES["a"], "bad": ["optim.lr=1e300", "optim.grad_clip=null"], "b": LANES["b"]}
     together = jobs(micro_cache, tmp_path / "packed", lanes=lanes)
-    assert run_pack(together) == {"a": 0, "bad": 1, "b": 0}
+    assert train_pack(together) == {"a": 0, "bad": 1, "b": 0}
     status = read_status(tmp_path / "packed" / "bad")
     assert status["state"] == "diverged" and "finite" in status["message"]
     assert not (tmp_path / "packed" / "bad" / "result.json").exists()
     assert all(math.isfinite(row["loss"]) for row in records(tmp_path / "packed" / "bad"))
     for label in ("a", "b"):
         assert_same_run(tmp_path / "packed" / label, solo / label)
-    assert run_pack(together) == {"a": 0, "bad": 1, "b": 0}, "finished and diverged runs are not retrained"
+    assert train_pack(together) == {"a": 0, "bad": 1, "b": 0}, "finished and diverged runs are not retrained"
 
 
 def test_all_lanes_may_diverge(micro_cache: Path, tmp_path: Path) -> None:
     lanes = {name: [f"optim.lr={lr}", "optim.grad_clip=null"] for name, lr in (("x", "1e300"), ("y", "1e299"))}
-    assert run_pack(jobs(micro_cache, tmp_path, lanes=lanes)) == {"x": 1, "y": 1}
+    assert train_pack(jobs(micro_cache, tmp_path, lanes=lanes)) == {"x": 1, "y": 1}
     for worker, name in enumerate(lanes):
         status = read_status(tmp_path / name)
         assert status["state"] == "diverged" and f"worker {worker}" in status["message"]
@@ -108,9 +107,9 @@ def test_all_lanes_may_diverge(micro_cache: Path, tmp_path: Path) -> None:
 def test_repeatedly_stopped_pack_resumes_bitwise(micro_cache: Path, tmp_path: Path) -> None:
     """Stops fall inside updates, between updates, and in the epoch and final evaluations."""
     two = {"a": LANES["a"], "b": LANES["b"]}
-    run_pack(jobs(micro_cache, tmp_path / "whole", lanes=two))
+    train_pack(jobs(micro_cache, tmp_path / "whole", lanes=two))
     attempts = 1
-    while 75 in run_pack(jobs(micro_cache, tmp_path / "stopped", lanes=two), stop=StopAt(3 + attempts)).values():
+    while 75 in train_pack(jobs(micro_cache, tmp_path / "stopped", lanes=two), stop=StopAt(3 + attempts)).values():
         attempts += 1  # each attempt runs one poll longer, so that every evaluation eventually completes
     assert attempts > 8
     for label in two:
@@ -131,9 +130,9 @@ def test_stop_that_kills_the_compiler_interrupts_every_lane(
 
     with monkeypatch.context() as patched:
         patched.setattr(PackedEngine, "accumulate", accumulate)
-        assert run_pack(together, stop=stop) == dict.fromkeys(LANES, 75)
+        assert train_pack(together, stop=stop) == dict.fromkeys(LANES, 75)
     assert {read_status(tmp_path / label)["state"] for label in LANES} == {"interrupted"}
-    assert run_pack(together) == dict.fromkeys(LANES, 0)
+    assert train_pack(together) == dict.fromkeys(LANES, 0)
 
 
 def test_out_of_memory_error_names_the_micro_batch_size(
@@ -144,8 +143,7 @@ def test_out_of_memory_error_names_the_micro_batch_size(
 
     monkeypatch.setattr(PackedEngine, "accumulate", accumulate)
     pattern = r"CUDA out of memory.*training\.micro_batch_size"
-    with pytest.raises(TrainingError, match=pattern):
-        run_pack(jobs(micro_cache, tmp_path))
+    assert all(re.search(pattern, outcome.reason) for outcome in run_pack(jobs(micro_cache, tmp_path)).values())
     for label in LANES:
         status = read_status(tmp_path / label)
         assert status["state"] == "failed" and re.search(pattern, status["message"])
@@ -154,10 +152,10 @@ def test_out_of_memory_error_names_the_micro_batch_size(
 @pytest.mark.slow
 def test_lanes_can_resume_outside_the_pack(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     together = jobs(micro_cache, tmp_path / "packed")
-    assert set(run_pack(together, stop=StopAt(20)).values()) == {75}
+    assert set(train_pack(together, stop=StopAt(20)).values()) == {75}
     assert run_training(together[1].config) == 0
     assert run_training(together[2].config, stop=StopAt(10)) == 75
-    assert run_pack(together) == dict.fromkeys(LANES, 0)
+    assert train_pack(together) == dict.fromkeys(LANES, 0)
     for label in LANES:
         assert_same_run(tmp_path / "packed" / label, solo / label)
 
@@ -166,7 +164,7 @@ def test_lanes_can_resume_outside_the_pack(micro_cache: Path, solo: Path, tmp_pa
 def test_lane_can_be_extended_outside_the_pack(micro_cache: Path, tmp_path: Path) -> None:
     constant = {name: [*LANES[name], "lr_schedule=constant"] for name in ("a", "b")}
     longer = ["training.total_tokens=1680", "training.extend=true"]
-    run_pack(jobs(micro_cache, tmp_path / "packed", lanes=constant))
+    train_pack(jobs(micro_cache, tmp_path / "packed", lanes=constant))
     train_solo(micro_cache, tmp_path / "solo", lanes={"b": constant["b"]})
     for folder in ("packed", "solo"):
         assert run_training(job("b", micro_cache, tmp_path / folder, constant["b"], *longer).config) == 0
@@ -177,7 +175,7 @@ def test_lane_can_be_extended_outside_the_pack(micro_cache: Path, tmp_path: Path
 def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     for lane_run in jobs(micro_cache, tmp_path / "packed"):
         assert run_training(lane_run.config, stop=StopAt(11)) == 75
-    assert run_pack(jobs(micro_cache, tmp_path / "packed")) == dict.fromkeys(LANES, 0)
+    assert train_pack(jobs(micro_cache, tmp_path / "packed")) == dict.fromkeys(LANES, 0)
     for label in LANES:
         assert_same_run(tmp_path / "packed" / label, solo / label)
 
@@ -185,17 +183,13 @@ def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path,
 @pytest.mark.parametrize("lanes", [LANES, {"a": LANES["a"]}])
 def test_rejected_pack_leaves_no_folder(lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path) -> None:
     together = jobs(micro_cache, tmp_path / "packed", "training.total_tokens=22400", lanes=lanes)
-    if len(lanes) > 1:
-        with pytest.raises(DataError, match="1400 sequences"):
-            run_pack(together)
-    else:
-        assert run_pack(together) == {"a": 2}
+    assert all(code == 2 and "1400 sequences" in reason for _, reason, code in run_pack(together).values())
     assert not (tmp_path / "packed").exists()
 
 
 def test_settings_tuned_for_another_machine_are_rejected(micro_cache: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"tuned.*another machine"):
-        run_pack(jobs(micro_cache, tmp_path / "packed", "runtime.tuned_for=another machine"))
+    outcomes = run_pack(jobs(micro_cache, tmp_path / "packed", "runtime.tuned_for=another machine"))
+    assert all(code == 2 and re.search("tuned.*another machine", reason) for _, reason, code in outcomes.values())
     assert not (tmp_path / "packed").exists()
 
 
@@ -203,7 +197,7 @@ def test_settings_tuned_for_another_machine_are_rejected(micro_cache: Path, tmp_
 def test_lane_killed_before_its_first_status_is_restarted(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     (tmp_path / "packed" / "b").mkdir(parents=True)
     (tmp_path / "packed" / "b" / ".lock").touch()
-    assert run_pack(jobs(micro_cache, tmp_path / "packed")) == dict.fromkeys(LANES, 0)
+    assert train_pack(jobs(micro_cache, tmp_path / "packed")) == dict.fromkeys(LANES, 0)
     for label in LANES:
         assert_same_run(tmp_path / "packed" / label, solo / label)
 
@@ -214,13 +208,13 @@ def test_lanes_with_unusable_folders_are_reported_and_the_rest_finish(
 ) -> None:
     runs = tmp_path / "packed"
     together = jobs(micro_cache, runs)
-    assert set(run_pack(together, stop=StopAt(20)).values()) == {75}
+    assert set(train_pack(together, stop=StopAt(20)).values()) == {75}
     (runs / "a" / "status.json").write_text("{")
     for state in (runs / "b").rglob("*.pt"):
         state.chmod(0o644)
         state.write_bytes(b"")
     lock = FolderLock(runs / "d")
-    codes = run_pack(together)
+    codes = train_pack(together)
     lock.release()
     assert codes == {"a": 2, "b": 2, "c": 0, "d": 2}
     stderr = capsys.readouterr().err
@@ -242,7 +236,7 @@ def test_pack_skips_a_corrupt_checkpoint_of_one_lane(micro_cache: Path, tmp_path
     train_solo(micro_cache, tmp_path / "solo", *settings, lanes=lanes)
     runs = tmp_path / "packed"
     together = jobs(micro_cache, runs, *settings, lanes=lanes)
-    assert set(run_pack(together, stop=StopAt(50)).values()) == {75}
+    assert set(train_pack(together, stop=StopAt(50)).values()) == {75}
     assert len(list((runs / "b" / "checkpoints").iterdir())) == 2
     for label in lanes:  # as after a kill
         shutil.rmtree(runs / label / "rescue")
@@ -251,7 +245,7 @@ def test_pack_skips_a_corrupt_checkpoint_of_one_lane(micro_cache: Path, tmp_path
     content[len(content) // 3] ^= 255
     newest.chmod(0o644)
     newest.write_bytes(content)
-    assert run_pack(together) == dict.fromkeys(lanes, 0)
+    assert train_pack(together) == dict.fromkeys(lanes, 0)
     log = (runs / "b" / "run.log").read_text()
     assert re.search(rf"{newest.parent.name}.*corrupt", log), log
     assert_same_run(runs / "a", tmp_path / "solo" / "a")

@@ -16,12 +16,12 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.overrides.from_config import to_overrides
-from llama_c4.run.packed_runs import PackedRun, run_pack
+from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
 from tests import custom_models
 from tests.end_to_end.conftest import Command, Start
 from tests.end_to_end.packed.runs import GOSSIP, SEPARATE, packed_overrides
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 from tests.end_to_end.sources.conftest import EPOCH_1, KEEP_EPOCHS, PARENT, assert_continues, fit, hash_files
 
 pytestmark = pytest.mark.slow
@@ -161,10 +161,10 @@ def test_two_ranks_continue_their_parent(base: list[str], train: Command) -> Non
 def test_lanes_of_a_pack_branch_like_single_runs(base: list[str]) -> None:
     fit(*base, *KEEP_EPOCHS)
     jobs = [PackedRun(lr, compose_config([BRANCH, f"optim.lr={lr}", f"run.name={lr}x"])) for lr in ("0.01", "0.002")]
-    assert set(run_pack(jobs, stop=StopAt(7)).values()) == {75}
+    assert set(train_pack(jobs, stop=StopAt(7)).values()) == {75}
     singles = [fit(BRANCH, f"optim.lr={job.label}") for job in jobs]
     shutil.rmtree(PARENT)
-    assert set(run_pack(jobs, stop=StopAt(None)).values()) == {0}
+    assert set(train_pack(jobs, stop=StopAt(None)).values()) == {0}
     for job, single in zip(jobs, singles, strict=True):
         lane = Path(f"outputs/{job.label}x")
         assert [row["loss"] for row in records(lane)] == pytest.approx([row["loss"] for row in records(single)])

@@ -23,7 +23,7 @@ from llama_c4.launch.stored_jobs import load_job
 from llama_c4.launch.sweeps.cluster_sweep import write_plan
 from llama_c4.results.run_summary import find_run_folders
 from llama_c4.run.hydra import description
-from llama_c4.run.hydra.job import read_loss
+from llama_c4.run.state import read_loss
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.conftest import quiet_environment
@@ -84,7 +84,7 @@ def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
     check_everything_applied(RUN)
     assert [event["event"] for event in read_events()] == ["run_start", "job_start", "job_end", "run_end"]
     assert load_config(RUN) == compose_config(lab)
-    assert read_loss(load_config(RUN)) == final_loss("runs/plain")
+    assert read_loss(RUN) == final_loss("runs/plain")
     log = (RUN / "lab.log").read_text()
     assert "before the claim" in log
     assert log.count(" parameters, ") == capsys.readouterr().out.count(" parameters, ") == 1
@@ -233,7 +233,7 @@ def test_only_a_run_that_trains_writes_into_its_folder(lab):
 def test_resume_keeps_the_files_and_executes_nothing_from_them(lab, capsys):
     assert main(["train", *write_experiment(EVERYTHING), *lab, STOP]) == 75
     assert [(event["status"], event["value"]) for event in read_events("job_end")] == [("FAILED", "StoppedError")]
-    assert read_loss(load_config(RUN)) is None
+    assert read_loss(RUN) is None
     before = read_files(RUN / ".hydra"), read_events()
     assert main(["train", "--resume", str(RUN), "training.stop_after_minutes=null"]) == 0
     assert (read_files(RUN / ".hydra"), read_events()) == before
@@ -242,7 +242,7 @@ def test_resume_keeps_the_files_and_executes_nothing_from_them(lab, capsys):
 
 def test_a_diverged_run_returns_infinity(lab):
     assert main(["train", *lab, RECORDER, "optim.lr=1e30"]) == 1
-    assert read_events("job_end")[0]["value"] == read_loss(load_config(RUN)) == math.inf
+    assert read_events("job_end")[0]["value"] == read_loss(RUN) == math.inf
 
 
 @pytest.mark.slow

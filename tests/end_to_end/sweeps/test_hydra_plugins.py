@@ -135,7 +135,7 @@ def test_max_batch_size_splits_a_grid(micro, monkeypatch):
 
     def record(jobs, **launcher):
         batches.append([(job.number, job.hydra_job_num) for job in jobs])
-        return 0, []
+        return []
 
     monkeypatch.setattr("llama_c4.launch.sweeps.sweep.run_cluster_sweep", record)
     grid = ["run.name=null", "optim.lr=1,2,3", "hydra/launcher=debug", "hydra.sweeper.max_batch_size=2"]

@@ -13,7 +13,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.run import shared_trunk, trunk_rules
-from llama_c4.run.packed_runs import PackedRun, run_pack
+from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import Command, Start, micro_overrides, text_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
@@ -130,7 +130,7 @@ def test_a_pack_shares_trunks_even_if_only_some_runs_have_one(micro_cache: Path,
     def train_pack(runs: Path, budget: int, lrs: list[float], *extra: str, stop_at: int | None = None) -> set[int]:
         lanes = [overrides(micro_cache, runs, budget, f"optim.lr={lr}", f"run.name={budget}-{lr}") for lr in lrs]
         jobs = [PackedRun(str(i), compose_config([*lane, *extra])) for i, lane in enumerate(lanes)]
-        return set(run_pack(jobs, stop=StopAt(stop_at)).values())
+        return set(train_pack(jobs, stop=StopAt(stop_at)).values())
 
     lrs = [0.001, 0.002, 0.004]
     assert train_pack(tmp_path / "scratch", LONG, lrs, SCRATCH) == train_pack(tmp_path, SHORT, lrs[:2]) == {0}

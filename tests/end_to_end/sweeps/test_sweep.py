@@ -105,7 +105,7 @@ def test_unexpected_error_writes_a_traceback_to_the_run_log(
     def fail(*_: object, **__: object) -> bool:
         raise RuntimeError("injected failure")
 
-    monkeypatch.setattr("llama_c4.run.lifecycle.train", fail)
+    monkeypatch.setattr("llama_c4.run.replica.train", fail)
     assert train_main(["-m", *with_name(micro, "'sweep-${optim.lr}'"), "optim.lr=1e-3,2e-3"]) == 1
     for name in ("sweep-0.001", "sweep-0.002"):
         log = (tmp_path / "runs" / name / "run.log").read_text()

@@ -19,7 +19,8 @@ from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, write_rec
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cluster import SlurmCluster, split_into_arrays
 from llama_c4.launch.slurm.requeue import requeue
-from llama_c4.launch.stages import SlotState, Stage
+from llama_c4.launch.stages import Stage
+from llama_c4.runtime.outcome import JobState
 from tests.launch.slots import rows
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.stages import make_stage, states
@@ -43,7 +44,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "folder"
 
 
-def record(folder: Path, stage: str, slot: int, state: SlotState) -> None:
+def record(folder: Path, stage: str, slot: int, state: JobState) -> None:
     """Write a job's record for its latest submission."""
     name = next(s.name for s in reversed(read_manifest(folder)) if slot in s.slots and s.stage == stage)
     write_record(SlotPaths(folder, stage, slot), SlotRecord(state=state, submission=name, starts=1, job="1"))
@@ -326,7 +327,7 @@ def test_the_record_takes_precedence_over_squeue_and_squeue_over_sacct(
     fake: FakeSlurm,
     folder: Path,
     single: list[Stage],
-    recorded: SlotState | None,
+    recorded: JobState | None,
     queued: str | None,
     accounted: str | None,
     expected: str,

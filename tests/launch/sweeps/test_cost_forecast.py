@@ -17,15 +17,14 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.sweeps.cost_forecast import (
-    check_data,
-    estimate_checkpoint_bytes,
-    estimate_disk_bytes,
     forecast_stages,
     format_forecast,
     predict_device,
     read_throughputs,
 )
+from llama_c4.launch.workload import Workload
 from llama_c4.model.accounting import estimate_memory_bytes
+from llama_c4.run.disk_space import estimate_checkpoint_bytes, estimate_disk_bytes
 from tests.campaign.conftest import published, tree
 from tests.campaign.slots import write_run
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
@@ -192,3 +191,7 @@ def test_launcher_errors_are_reported_before_anything_is_written(
 
 def test_the_device_of_remote_jobs_follows_their_gpu_request() -> None:
     assert [predict_device(is_local=False, gpus=gpus) for gpus in (None, 0, 2)] == ["cuda", "cpu", "cuda"]
+
+
+def check_data(runs):
+    return Workload(runs={"runs": runs}, outputs=Path()).check()[1]

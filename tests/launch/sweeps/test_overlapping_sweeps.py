@@ -15,6 +15,7 @@ from llama_c4.launch.paths import jobs_folder
 from llama_c4.launch.sweeps.sweep import run_sweep
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.campaign.slots import write_run
+from tests.config.test_sweep import with_tokens
 from tests.launch.slurm.test_fake_slurm import fake, record
 from tests.launch.stages import make_stage
 
@@ -48,8 +49,8 @@ def end(job, state):
 def submit(fake, tmp_path, monkeypatch):
     """Run a detached sweep while earlier jobs are queued, and return the learning rates that it submits."""
     monkeypatch.chdir(tmp_path)
-    for module in ("sweeps.cluster_sweep", "search.search"):
-        monkeypatch.setattr(f"llama_c4.launch.{module}.check_data", lambda jobs: [])
+    for module in ("workload", "search.search"):
+        monkeypatch.setattr(f"llama_c4.launch.{module}.check_runs", with_tokens)
 
     def run(lrs, *overrides, gone=(), code=0):
         before = list_slots()

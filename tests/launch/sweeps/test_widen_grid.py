@@ -40,7 +40,7 @@ class Valley:
 @pytest.fixture(autouse=True)
 def _without_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sweep, "open_data", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
 
 
 @pytest.mark.slow
@@ -90,9 +90,9 @@ def test_a_detached_sweep_grows_when_the_command_is_repeated(
 ) -> None:
     train, submitted = Valley(0.016), list[list[float]]()
 
-    def submit(jobs: Sequence[Job], **_: object) -> tuple[int, list[str]]:
+    def submit(jobs: Sequence[Job], **_: object) -> list[Any]:
         submitted.append([job.config.optim.lr for job in jobs])  # type: ignore[union-attr]
-        return 0, []
+        return []
 
     monkeypatch.setattr(sweep, "run_cluster_sweep", submit)
     command = ["optim.lr=4e-3,8e-3", "widen=3", "hydra/launcher=local", "launch.detach=true"]

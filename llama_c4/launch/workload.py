@@ -1,0 +1,228 @@
+"""The runs and jobs that a command would start, with their cost forecast and their checks. Does not import torch.
+
+Sweeps, searches, campaigns, `--dry-run` and `preflight` all describe their work as a `Workload`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, cast
+
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.errors import ConfigError, DataError, UserError
+from llama_c4.config.identity import diff_settings, select_settings
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import merge_job_errors
+from llama_c4.config.world import read_rank_info
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.stages import Stage
+from llama_c4.launch.sweeps.cost_forecast import (
+    BenchmarkLookup,
+    Forecast,
+    ForecastRun,
+    Throughputs,
+    forecast_stages,
+    list_configs,
+    parse_rates,
+    predict_device,
+    read_throughputs,
+    skip_benchmark_lookup,
+)
+from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
+from llama_c4.run.checks import check_inputs
+from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.disk_space import estimate_disk_bytes, estimate_recovery_bytes, warn_if_disk_is_short
+from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.state import RunState, inspect_run, list_refusals
+
+CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
+LOADER_KEYS = (
+    "data.loader",
+    "data.shuffle_group_size",
+    "data.buffer_size_mib",
+    "data.fixed_tokens",
+    "data.passes",
+    "data.shuffle_blocks",
+)
+"""Keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """The runs and jobs that a command would start.
+
+    Attributes:
+        runs: Stage → all candidate runs.
+        outputs: The directory whose finished runs provide throughputs for the forecast.
+        max_runs: Stage → maximum number of runs, if only some of its candidates are trained.
+        cluster: The launcher that would queue the jobs; None if this process would train them.
+        stages: The stages that the launcher would receive.
+        trunks: The WSD trunks that the runs of a sweep or a single run would share.
+        in_sweep: False for a single run; see `inspect_run`.
+        restart_hint: Set if an edit of the code must not restart a run; see `list_refusals`.
+    """
+
+    runs: Mapping[str, Sequence[ForecastRun]]
+    outputs: Path
+    max_runs: Mapping[str, int] = field(default_factory=dict)
+    cluster: str | None = None
+    stages: Sequence[Stage] = ()
+    trunks: TrunkPlan | None = None
+    in_sweep: bool = True
+    restart_hint: str | None = None
+
+    @property
+    def is_local(self) -> bool:
+        """True if the runs would train on this machine."""
+        return self.cluster is None or load_cluster(self.cluster).is_local
+
+    @cached_property
+    def states(self) -> dict[str, list[RunState]]:
+        """Stage → the state of each run, as it was on first use."""
+        return {
+            stage: [inspect_run(run.config, in_sweep=self.in_sweep) for run in runs]
+            for stage, runs in self.runs.items()
+        }
+
+    @cached_property
+    def pending(self) -> dict[str, list[ForecastRun]]:
+        """Stage → the runs that have not ended. Stages without such runs are left out."""
+        pending = {
+            stage: [run for run, state in zip(runs, self.states[stage], strict=True) if not state.has_ended]
+            for stage, runs in self.runs.items()
+        }
+        return {stage: runs for stage, runs in pending.items() if runs}
+
+    def _count_pending(self, stage: str) -> int:
+        num_ended = len(self.runs[stage]) - len(self.pending[stage])
+        return max(0, self.max_runs.get(stage, len(self.runs[stage])) - num_ended)
+
+    def forecast(
+        self,
+        rates: Sequence[str] = (),
+        *,
+        history: Throughputs | None = None,
+        lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
+    ) -> list[Forecast]:
+        """Forecast the cost of the runs that have not ended; see `forecast_stages`.
+
+        Args:
+            rates: Throughputs in tokens per second, as NUMBER or STAGE=NUMBER.
+            history: None reads the throughputs of the finished runs in `outputs`.
+        """
+        user_rates = parse_rates(rates)
+        if unknown := sorted(set(user_rates) - {"", *self.runs}):
+            raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(self.runs)}.")
+        gpus = self.stages[0].resources.num_gpus if self.stages else None
+        return forecast_stages(
+            {stage: self._count_pending(stage) for stage in self.pending},
+            self.pending,
+            user_rates=user_rates,
+            history=read_throughputs(self.outputs) if history is None else history,
+            device=predict_device(is_local=self.is_local, gpus=gpus),
+            lookup_benchmark=lookup_benchmark,
+            trunks=self.trunks,
+            stages=self.stages,
+        )
+
+    def check(self) -> tuple[list[RunInputs | None], list[str]]:
+        """Check the inputs of all runs, the disk space that they need together, and the launcher's limits.
+
+        Returns:
+            Each run's inputs, stage by stage (None if it has ended or cannot start), and all errors.
+        """
+        states = [state for stage_states in self.states.values() for state in stage_states]
+        run_inputs, errors = check_runs([run for runs in self.runs.values() for run in runs], states)
+        if self.cluster is not None:
+            errors += load_cluster(self.cluster).check_stages(self.stages)
+        if read_rank_info().rank > 0:  # it need not see the run folders
+            return run_inputs, errors
+        configs = [run.config for runs in self.pending.values() for run in runs]
+        if len(configs) > 1:
+            required_bytes = max(map(estimate_recovery_bytes, configs)) + sum(
+                sum(
+                    sorted((estimate_disk_bytes(run.config) for run in runs), reverse=True)[: self._count_pending(name)]
+                )
+                for name, runs in self.pending.items()
+            )
+            warn_if_disk_is_short(Path(configs[0].run.output_dir), required_bytes, "the runs")
+        return run_inputs, [*list_refusals(states, restart_hint=self.restart_hint), *errors]
+
+    def require_valid(self) -> list[RunInputs | None]:
+        """Return the inputs from `check`. Raises ConfigError with all of its errors."""
+        run_inputs, errors = self.check()
+        if errors:
+            raise ConfigError(*errors)
+        return run_inputs
+
+    def rehearse(self) -> list[str]:
+        """Return the errors of `check`, and those that the runs would find when they start. Imports torch.
+
+        Of the new runs that differ only in seeds and real-valued settings, only the first is built. Runs that will
+        train on another machine get only the checks that need no device.
+        """
+        from llama_c4.run.startup import rehearse_run
+
+        run_inputs, errors = self.check()
+        unread_inputs, labelled_errors, by_structure = iter(run_inputs), [], dict[object, list[str]]()
+        for stage, runs in self.runs.items():
+            configs = list_configs(runs, stage, self.stages)
+            for run, config, state, inputs in zip(runs, configs, self.states[stage], unread_inputs, strict=False):
+                if state.has_ended:
+                    continue
+                key = state.folder if state.folder.exists() else (inputs is None, _describe_structure(config))
+                if key not in by_structure:
+                    by_structure[key] = rehearse_run(
+                        replace(state, config=config), inputs, is_local=self.is_local, is_queued=bool(self.cluster)
+                    )
+                labelled_errors += [(f"{stage}: {run.label}", error) for error in by_structure[key]]
+        num_runs = sum(map(len, self.pending.values()))
+        if num_runs == 1:
+            return [*errors, *(error for _, error in labelled_errors)]
+        return [*errors, *merge_job_errors(labelled_errors, num_runs, all_jobs_label="every run")]
+
+
+def _describe_structure(config: RunConfig) -> str:
+    """Describe the settings that determine which objects a run builds."""
+    settings = flatten_keys(asdict(cast("Any", config)))
+    ignored = ("run.", "runtime.seed", "runtime.data_seed")
+    return repr({k: v for k, v in settings.items() if not isinstance(v, float) and not k.startswith(ignored)})
+
+
+def check_runs(runs: Sequence[ForecastRun], states: Sequence[RunState]) -> tuple[list[RunInputs | None], list[str]]:
+    """Call `check_inputs` for many runs. Runs with the same data settings share one open token cache.
+
+    Returns:
+        Each run's inputs (None if it has ended or cannot start), and the distinct errors. An unusable cache gives one
+        error, with the command that prepares it for the run that needs the most tokens.
+    """
+    run_inputs: list[RunInputs | None] = [None] * len(runs)
+    opened: dict[object, RunInputs] = {}
+    errors: dict[str, str] = {}
+    first_configs: dict[str, RunConfig] = {}
+    plans = {index: build_run_plan(state.config) for index, state in enumerate(states) if not state.has_ended}
+    for index in sorted(plans, key=lambda n: -(states[n].config.data.fixed_tokens or plans[n].total_targets)):
+        config, plan = states[index].config, plans[index]
+        key, cache_dir = (repr(config.data), repr(config.model), plan.total_blocks), config.data.cache_dir
+        try:
+            shared = RunInputs(plan, opened[key].cache) if key in opened else None
+            run_inputs[index] = opened[key] = check_inputs(states[index], runs[index].overrides, opened=shared)
+        except DataError as error:
+            conflict = _describe_cache_conflict(first_configs.setdefault(cache_dir, config), config)
+            errors[cache_dir] = conflict or errors.get(cache_dir, str(error))
+        except UserError as error:
+            errors[str(error)] = str(error)
+    return run_inputs, list(errors.values())
+
+
+def _describe_cache_conflict(first: RunConfig, second: RunConfig) -> str | None:
+    """Explain why two runs with the same `data.cache_dir` cannot share a token cache, or return None if they can."""
+    changes = diff_settings(select_settings(first, "recipe"), select_settings(second, "recipe"))
+    if not (conflicts := [key for key in changes if key.startswith(CACHE_KEY_PREFIXES) and key not in LOADER_KEYS]):
+        return None
+    key, cache_dir = "data.name" if "data.name" in conflicts else conflicts[0], second.data.cache_dir
+    hint = f"Use one cache per value, such as data.cache_dir='{cache_dir}-${{{key}}}'"
+    return f"data.cache_dir={cache_dir}: one cache cannot serve several values of {key}. {hint}"

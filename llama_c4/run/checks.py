@@ -1,0 +1,109 @@
+"""The startup checks of a run that need no device. Imports torch only to check the user's code.
+
+Training, sweeps, campaigns and `preflight` all check a run with the same functions, before anything is written:
+
+1. `check_config`: the settings and the user's classes.
+2. `inspect_run` and `check_inputs`: the run folder, the loggers, the token cache and the disk space.
+3. `run.startup`: everything that depends on the device, in the process that trains.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from llama_c4.config.errors import ConfigError, UserError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, CustomScheduleConfig, RunConfig
+from llama_c4.config.validation.rules import check_cuda_graph, check_data_parallel, list_measured_dynamics
+from llama_c4.config.world import read_rank_info
+from llama_c4.data.cache_match import check_evaluation_splits
+from llama_c4.run.data_checks import RunInputs, open_run_inputs
+from llama_c4.run.disk_space import check_disk_space, count_parameter_elements
+from llama_c4.run.estimate import build_run_plan, describe_workload
+from llama_c4.run.hydra.job import find_active_job, scratch_job
+from llama_c4.run.loggers import check_loggers
+from llama_c4.run.state import RunState, raise_if_refused
+
+
+def check_config(config: RunConfig, folder: Path | None = None) -> None:
+    """Run the checks that give the same result on every machine.
+
+    Args:
+        folder: The run folder, if it is not the one that the config names.
+    Raises:
+        ConfigError: The plan, a custom class or a parameter name is invalid, or the runtime settings were tuned for
+            another model shape or batch size.
+    """
+    # A stored config was validated without this command's launcher.
+    if errors := [*check_data_parallel(config), *check_cuda_graph(config)]:
+        raise ConfigError(*errors)
+    build_run_plan(config)
+    tuned, workload = config.runtime.tuned_for, describe_workload(config)
+    if tuned is not None and f", {workload}, " not in tuned:
+        raise ConfigError(
+            f"runtime=tuned was tuned for {tuned}, but this run uses {workload}. Run `llama-c4 benchmark` with this "
+            "run's settings, or use runtime=auto."
+        )
+    has_extensions = config.aux_losses or config.callbacks or isinstance(config.lr_schedule, CustomScheduleConfig)
+    has_optimizers = config.optim.groups or isinstance(config.optim, CustomOptimConfig)
+    if has_extensions or has_optimizers:
+        from llama_c4.run.extensions import check_extensions
+        from llama_c4.run.optimizer_checks import check_optimizer
+
+        with scratch_job(find_active_job(folder or run_folder(config))):
+            check_extensions(config)
+            if has_optimizers:
+                check_optimizer(config)
+    if config.dynamics.files_without and list_measured_dynamics(config.dynamics):
+        _check_parameter_names(config)
+
+
+def _check_parameter_names(config: RunConfig) -> None:
+    names = list(count_parameter_elements(config.model))
+    if isinstance(config.model, CustomModelConfig):
+        from llama_c4.run.optimizer_checks import build_model_without_storage
+
+        with scratch_job():
+            names = [name for name, _ in build_model_without_storage(config).named_parameters()]
+    if unknown := [name for name in config.dynamics.files_without if name not in names]:
+        raise ConfigError(
+            f"dynamics.files_without={unknown[0]}: not a parameter of this model; choose from {', '.join(names[:20])}"
+            f"{', …' if len(names) > 20 else ''}"
+        )
+
+
+def check_inputs(state: RunState, overrides: Sequence[str] | None, *, opened: RunInputs | None = None) -> RunInputs:
+    """Check the loggers, the token cache and the disk space of a run that will train, and return its inputs.
+
+    Args:
+        overrides: See `open_run_inputs`.
+        opened: The run's inputs, if they are open already.
+    Raises:
+        UserError: The run cannot start.
+    """
+    config = state.config
+    check_loggers(config.logging)
+    inputs = opened or open_run_inputs(config, overrides)
+    check_evaluation_splits(inputs.cache, config.evaluation, context_length=config.model.context_length)
+    if read_rank_info().rank == 0:
+        check_disk_space(state)
+    return inputs
+
+
+def check_run(state: RunState, overrides: Sequence[str] | None, *, opened: RunInputs | None = None) -> RunInputs | None:
+    """Check one run's folder, on rank 0, and its inputs. Return None if it has ended: its cache may then be gone."""
+    if read_rank_info().rank == 0:
+        raise_if_refused(state)
+    return None if state.has_ended else check_inputs(state, overrides, opened=opened)
+
+
+def collect_errors(*checks: Callable[[], object]) -> list[str]:
+    """Run all checks, and return their error messages instead of raising the first."""
+    errors: list[str] = []
+    for check in checks:
+        try:
+            check()
+        except UserError as error:
+            errors += error.messages if isinstance(error, ConfigError) else [str(error)]
+    return errors

@@ -1,0 +1,114 @@
+"""Estimate the disk space of a run, and compare it with the free space. Does not import torch."""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+from pathlib import Path
+
+from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, ModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.workers import num_workers
+from llama_c4.data.cache import get_token_dtype
+from llama_c4.dynamics.recording.cadence import is_due
+from llama_c4.metrics.formatting import format_memory
+from llama_c4.model.accounting import get_parameter_shapes, num_non_embedding_parameters, num_parameters
+from llama_c4.model.speedrun_layout import parameter_shapes
+from llama_c4.run.estimate import build_run_plan, estimate_outer_state_bytes
+from llama_c4.run.state import RunState
+from llama_c4.run.trunk_rules import keeps_trunk
+from llama_c4.runtime.torchrun_env import warn_once
+
+NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
+"""Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""
+NUM_RECOVERY_CHECKPOINTS = 2
+"""Periodic checkpoints that a run keeps while it trains. During gradient accumulation, they also hold the gradients."""
+
+
+def check_disk_space(state: RunState) -> None:
+    """Reject a run if not even one checkpoint fits, and warn if its other files may not fit."""
+    if (free_bytes := read_free_bytes(state.folder)) is None:
+        return
+    config = state.config
+    saves = config.training.checkpoint_policy != "none" or config.training.rescue.every_minutes is not None
+    if saves and (checkpoint_bytes := estimate_checkpoint_bytes(config, at_least=True)) > free_bytes:
+        raise CheckpointError(
+            f"run.output_dir={state.folder.parent}: one checkpoint needs {format_memory(checkpoint_bytes)} of disk "
+            f"space, but only {format_memory(free_bytes)} is free. Free some space or choose another folder."
+        )
+    required_bytes = estimate_disk_bytes(config) + estimate_recovery_bytes(config)
+    if state.resumes and required_bytes > free_bytes:
+        required_bytes -= sum(file.stat().st_size for file in state.folder.rglob("*") if file.is_file())
+    warn_if_disk_is_short(state.folder.parent, required_bytes, "a run")
+
+
+def warn_if_disk_is_short(output_dir: Path, required_bytes: int, subject: str) -> None:
+    """Log a warning if the estimated size of `subject`, such as "a run", exceeds the free space."""
+    if (free_bytes := read_free_bytes(output_dir)) is not None and required_bytes > free_bytes:
+        warn_once(
+            f"run.output_dir={output_dir}: {subject} may need {format_memory(required_bytes)} of disk space, but only "
+            f"{format_memory(free_bytes)} is free. Free some space, choose another folder, or store less "
+            "(training.checkpoint_policy, dynamics)."
+        )
+
+
+def read_free_bytes(path: Path) -> int | None:
+    """Read the free space where `path` is or would be created; None if the file system reports no size."""
+    usage = shutil.disk_usage(next(folder for folder in (path, *path.absolute().parents) if os.path.isdir(folder)))  # noqa: PTH112 - no errors
+    return usage.free if usage.total else None
+
+
+def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_least: bool = False) -> int:
+    """Estimate a checkpoint's size: every worker's weights and optimizer state, plus gradients if `in_update`.
+
+    Args:
+        at_least: Count only the weights if the user's code or parameter groups determine the optimizer state.
+    """
+    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
+    is_custom = isinstance(config.optim, CustomOptimConfig) or isinstance(config.model, CustomModelConfig)
+    if at_least and (is_custom or config.optim.groups):
+        return bytes_per_value * num_parameters(config.model) * (num_workers(config.topology) or 1)
+    num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
+    if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
+        num_values -= num_non_embedding_parameters(config.model)
+    return (bytes_per_value * num_values + estimate_outer_state_bytes(config)) * (num_workers(config.topology) or 1)
+
+
+def estimate_recovery_bytes(config: RunConfig) -> int:
+    """Estimate the additional disk space that a run needs while it trains."""
+    return NUM_RECOVERY_CHECKPOINTS * estimate_checkpoint_bytes(config, in_update=True)
+
+
+def estimate_disk_bytes(config: RunConfig) -> int:
+    """Estimate a finished run's size: final.pt, trunk.pt, epoch checkpoints and the recorded training dynamics."""
+    training = config.training
+    num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
+    workers = num_workers(config.topology) or 1
+    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
+    weight_bytes = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
+    num_checkpoints = (training.checkpoint_policy != "none") + keeps_trunk(config) + num_epoch_checkpoints
+    checkpoint_bytes = num_checkpoints * estimate_checkpoint_bytes(config) + num_epoch_checkpoints * weight_bytes
+    return checkpoint_bytes + estimate_dynamics_bytes(config)
+
+
+def estimate_dynamics_bytes(config: RunConfig) -> int:
+    """Estimate the size of the stored gradients, updates and token losses. Other `dynamics` output is negligible."""
+    dynamics, updates = config.dynamics, range(1, build_run_plan(config).num_updates + 1)
+    num_excluded = sum(
+        size for name, size in count_parameter_elements(config.model).items() if name in dynamics.files_without
+    )
+    num_stored = num_parameters(config.model) - num_excluded
+    vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
+    loss_bytes = get_token_dtype(config.model.vocab_size).itemsize * (config.data.fixed_tokens or 0)
+    files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
+    return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)
+
+
+def count_parameter_elements(model: ModelConfig) -> dict[str, int]:
+    """Count the elements of each named parameter without building the model, which would import torch."""
+    if isinstance(model, CustomModelConfig):  # unknown, so files are forecast at their full size
+        return {}
+    shapes = parameter_shapes(model) if isinstance(model, SpeedrunConfig) else get_parameter_shapes(model)
+    return {name: math.prod(shape) for name, shape in shapes.items()}

@@ -1,0 +1,223 @@
+"""The lifecycle of a run on every rank: restore, train and evaluate. All of its collectives are issued from here.
+
+Rank 0 runs the subclass `lifecycle.Run`, which adds the run folder, records, checkpoints and console output. The other
+ranks write nothing and get all saved state from rank 0, so they need not see the run folder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, cast, final
+
+import numpy as np
+import torch
+
+from llama_c4.config.errors import TrainingError
+from llama_c4.config.schema import RunConfig
+from llama_c4.data.loading.loader import BlockStream
+from llama_c4.evaluation.probe import run_final_validation
+from llama_c4.metrics.logger import RunLogger
+from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.build import Engine, count_micro_step_blocks, select_validated_models
+from llama_c4.run.data_parallel.coordination import build_agreement_rule
+from llama_c4.run.extensions import build_callback_runner
+from llama_c4.run.probes import SharedContext, Trainable, build_evaluation_probes
+from llama_c4.runtime.compilation import treat_compiler_error_as_stop
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
+from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
+from llama_c4.trainer.engine import Record, StepOutcome
+from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.gathering_logger import gather_if_distributed
+from llama_c4.trainer.loop import Checkpoints, train
+from llama_c4.training_plan import Progress, Update
+
+
+@contextmanager
+def translate_oom_error(runtime: Runtime) -> Iterator[None]:
+    """Convert an out-of-memory error to a TrainingError that names the settings to lower."""
+    try:
+        yield
+    except torch.OutOfMemoryError as error:
+        raise TrainingError(
+            f"{runtime.device} is out of memory ({str(error).partition('. ')[0]}). Lower "
+            "training.micro_batch_size, or evaluation.batch_size if this happened during evaluation."
+        ) from error
+
+
+class Replica:
+    """One rank's part of a run, from its start or resumption until it finishes or stops.
+
+    Attributes:
+        progress: The training counters.
+        logger: Writes the metric records and messages.
+        store: Saves new checkpoints.
+        probes: The measurements, such as validation, that run between updates.
+        callbacks: Runs the user's callbacks and auxiliary losses, if there are any.
+    """
+
+    def __init__(
+        self,
+        config: RunConfig,
+        shared: SharedContext,
+        stream: BlockStream,
+        engine: Trainable,
+        path: Path,
+        logger: RunLogger | None = None,
+    ) -> None:
+        """Build the callbacks and the evaluations.
+
+        Args:
+            engine: If several runs train together in one process, this run's slice of their shared engine.
+            path: The run folder.
+            logger: None discards all records and messages.
+        """
+        self.config, self.shared, self.stream, self.engine = config, shared, stream, engine
+        self.plan, self.runtime, self.ranks, self.stop = shared.plan, shared.runtime, shared.runtime.ranks, shared.stop
+        self.progress, self.logger = Progress(), logger or _NullLogger()
+        self.store: Checkpoints = _NullCheckpoints()
+        self.probes = build_evaluation_probes(config.topology, config.evaluation, shared)
+        self.callbacks = build_callback_runner(
+            config, shared, engine, self.progress, path, self.logger.log_record, self.logger.message
+        )
+
+    def execute(self) -> int:
+        """Restore, train and evaluate.
+
+        Returns:
+            The exit code: 0 if finished, 75 if stopped, or 130 if stopped by Ctrl-C.
+        Raises:
+            TrainingError: Training failed, or another rank has exited.
+        """
+        exit_code = 1
+        try:
+            with self.record_failures():
+                try:
+                    with self.logger.phase("startup"), self.ranks.long_work():
+                        self._restore()
+                    is_done = self._train()
+                except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
+                    is_done = False
+                exit_code = self.finish() if is_done else self.handle_stop()
+            self.ranks.finish(is_stopped=exit_code != 0)
+            return exit_code
+        finally:
+            self.close(exit_code)
+
+    def _restore(self) -> None:
+        """Bring every rank to the state of the latest checkpoint, if there is one, and start the callbacks."""
+        self._load_checkpoint()
+        if self.ranks.size > 1:
+            self._share_position()
+        if self.callbacks is not None:
+            self.callbacks.start_training()
+        if isinstance(self.engine, FullBatchEngine):
+            self._verify_reproducibility(self.engine)
+            self.ranks.agree()
+            self.engine.calibration = self.ranks.broadcast(self.engine.calibration)  # the accumulator's scales
+
+    def _share_position(self) -> None:
+        """Copy the rest of rank 0's state. The other ranks' engines load what its engine loads while they wait here."""
+        self.ranks.agree()
+        if self.ranks.is_rank_zero:
+            rng_state = get_rng_state()  # an optimizer that draws random numbers must agree across ranks
+            rng_state["cuda"] = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+            callback_state = None if self.callbacks is None else self.callbacks.get_loaded_state()
+            stream_state = self.stream.state_dict(self.progress.sequences)
+            self.ranks.broadcast_state((self.progress.state_dict(), stream_state, callback_state, rng_state))
+            return
+        progress_state, stream_state, callback_state, rng_state = self.ranks.broadcast_state(None)
+        self.progress.load_state_dict(progress_state)
+        self.stream.check_state(stream_state)  # keeps the length of a pass if the cache was extended
+        if self.callbacks is not None:
+            self.callbacks.load_state_dict(cast("Any", callback_state))
+        restore_rng_state(rng_state | {"cuda": rng_state["cuda"] * torch.cuda.device_count()})
+
+    def _train(self) -> bool:
+        """Run the training loop, and return False if it was stopped."""
+        agrees_after = build_agreement_rule(self.config, self.ranks)
+        return train(
+            cast("Engine", self.engine),
+            self.stream,
+            self.plan,
+            self.progress,
+            micro_batch_size=count_micro_step_blocks(self.config, self.ranks),
+            get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan),
+            checkpoints=self.store,
+            logger=gather_if_distributed(self.logger, self.engine, agrees_after, self.logger.read_clock),
+            probes=self.probes,
+            stop=self.stop,
+            hooks=self.callbacks,
+            ranks=self.ranks,
+            agrees_after=agrees_after,
+        )
+
+    def finish(self) -> int:
+        """Evaluate the whole validation split, end the run and return the exit code. Call this after training."""
+        record: dict[str, Any] = {}
+        batch_loss_sums = None
+        try:
+            if self.config.evaluation.full_at_end:
+                with (
+                    treat_compiler_error_as_stop(lambda: self.ranks.stop_after_compiler_error(self.stop)),
+                    self.logger.phase(FINAL_EVALUATION_PHASE),
+                ):
+                    models = select_validated_models(self.config.topology, self.config.evaluation)
+                    record, batch_loss_sums = run_final_validation(
+                        self.shared.validator, self.engine, self.plan, self.progress, models=models
+                    )
+                self.logger.log_record(record)
+            if self.callbacks is not None:
+                with self.ranks.long_work():
+                    self.callbacks.end_training(record)
+        except Stopped:
+            return self.handle_stop()
+        self._write_result(record, batch_loss_sums)
+        return 0
+
+    @contextmanager
+    def record_failures(self) -> Iterator[None]:
+        """Pass any exception to `record_failure` and re-raise it, with torch's errors converted to TrainingError."""
+        try:
+            with self.ranks.translate_errors(), translate_oom_error(self.runtime):
+                yield
+        except BaseException as error:
+            self.record_failure(error)
+            raise
+
+    # The remaining steps use the run folder, so only `Run` has work to do in them.
+
+    def handle_stop(self) -> int:
+        """Return the exit code after a stop request."""
+        return self.stop.exit_code or EXIT_STOPPED
+
+    def record_failure(self, error: BaseException) -> None: ...
+    def close(self, exit_code: int) -> None: ...
+    def _load_checkpoint(self) -> None: ...
+    def _verify_reproducibility(self, engine: FullBatchEngine) -> None: ...
+    def _write_result(self, record: dict[str, Any], batch_loss_sums: np.ndarray | None) -> None: ...
+
+
+@final
+class _NullCheckpoints:
+    """`Checkpoints` for the loop that save nothing. Rank 0 requests what it needs at an agreement point."""
+
+    def save_if_due(self, progress: Progress, update: Update) -> None: ...
+    def save_recovery(self, progress: Progress) -> None: ...
+    def save_recovery_if_due(self, progress: Progress) -> None: ...
+    def save_final(self, progress: Progress) -> None: ...
+
+
+@final
+class _NullLogger:
+    """A logger that discards everything."""
+
+    def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None: ...
+    def log_record(self, record: Record) -> None: ...
+    def message(self, text: str) -> None: ...
+    def read_clock(self, progress: Progress) -> None: ...
+    def phase(self, name: str) -> AbstractContextManager[object]:
+        return nullcontext()

@@ -1,0 +1,189 @@
+"""Check a run on its device and build its objects. Nothing is written, so `preflight` takes the same steps."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import cache
+
+from torch import Tensor
+
+from llama_c4.checkpoint.origin import get_source
+from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, RunConfig
+from llama_c4.config.workers import broadcast_to_workers
+from llama_c4.data.loading.loader import BlockStream
+from llama_c4.log import get_logger
+from llama_c4.model.fused_llama import check_fast_path
+from llama_c4.run.build import Engine, build_engine, build_training_stream, check_tuning, set_up_run
+from llama_c4.run.checks import collect_errors
+from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.data_parallel.handshake import compare_runtimes, compare_weights
+from llama_c4.run.hydra.job import find_active_job, scratch_job
+from llama_c4.run.memory_fit import check_memory
+from llama_c4.run.model_checks import check_custom_model
+from llama_c4.run.sources.read import Source
+from llama_c4.run.sources.start import Start, open_start
+from llama_c4.run.state import RunState
+from llama_c4.run.storage import check_latest_checkpoint
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
+from llama_c4.runtime.seeding import seed_global_generators
+from llama_c4.runtime.user_code.snapshot import list_targets
+from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.training_plan import Progress
+
+logger = get_logger(__name__)
+
+
+def check_model_code(config: RunConfig) -> None:
+    """Raise ConfigError if an edit of the built-in model would not affect training. Needs no device."""
+    if isinstance(config.model, LlamaConfig):
+        check_fast_path(config.model)
+
+
+def set_up_device(
+    state: RunState, *, ranks: Ranks = SINGLE_PROCESS, pack: RunConfig | None = None
+) -> tuple[RunConfig, Runtime]:
+    """Build the runtime, fit the config to the device's memory, and check the model there. All ranks must call this.
+
+    Args:
+        pack: The config of the pack that trains this run. It is fitted and returned in place of the run's config.
+    Raises:
+        ConfigError: The run does not suit this machine, or its model is invalid. All errors are listed.
+    """
+    config, runtime = set_up_run(pack or state.config, ranks=ranks, resumed=state.folder if state.resumes else None)
+    compare_runtimes(runtime)
+    if errors := collect_errors(
+        lambda: check_tuning(state.config, runtime),
+        lambda: check_memory(config, runtime),
+        lambda: check_model_code(config),
+    ):
+        raise ConfigError(*errors)
+    if isinstance(config.model, CustomModelConfig):
+        with scratch_job(find_active_job(state.folder)):
+            runtime = check_custom_model(config, runtime)
+    return config, runtime
+
+
+def check_unlocked(state: RunState) -> None:
+    """Raise FolderBusyError if another process is training the run."""
+    if is_locked(state.folder / LOCK_FILE):
+        FolderLock(state.folder).release()  # waits briefly, because the holder may be about to exit
+
+
+def check_start(
+    state: RunState, inputs: RunInputs, precision: str | None, source: Source | None = None
+) -> Start | None:
+    """Check that a run can continue from its latest checkpoint or start from its source, and return that start.
+
+    Args:
+        precision: The resolved precision; None if the run will train on another machine.
+        source: The run's source, if it has been read already.
+    Raises:
+        UserError: The checkpoint or the source is unusable, or does not fit the run.
+    """
+    if not state.resumes:
+        return open_start(state.config, inputs, state.folder, source) if get_source(state.config.training) else None
+    position, status = check_latest_checkpoint(state.config, state.folder, inputs, precision), read_status(state.folder)
+    if status["state"] == "finished" and position.update < status["update"]:
+        raise CheckpointError(
+            f"training.extend=true: {state.folder} has finished after update {status['update']}, but its latest "
+            f"checkpoint is at {position}. Restore its final.pt, or start a new run with "
+            f"training.branch_from={state.folder}"
+        )
+    return None
+
+
+@dataclass
+class Assembly:
+    """The objects that train a run on one rank.
+
+    Attributes:
+        start: On rank 0, the source of a new run that does not start from random weights.
+        weights: The initial weights from that source, on every rank.
+    """
+
+    config: RunConfig
+    inputs: RunInputs
+    runtime: Runtime
+    stream: BlockStream
+    start: Start | None
+    weights: Mapping[str, Tensor] | None
+    engine: Engine = field(init=False)
+
+    @property
+    def has_user_code(self) -> bool:
+        """True if the user's code builds the model or the optimizer."""
+        return any(key.startswith(("model", "optim")) for key, _, _ in list_targets(self.config))
+
+    def build_engine(self) -> Engine:
+        """Build the engine in its initial state, in place of any earlier engine. All ranks must call this."""
+        if hasattr(self, "engine"):
+            del self.engine
+            gc.collect()
+        seed_global_generators(broadcast_to_workers(self.config.runtime.seed, 1)[0])
+        self.engine = build_engine(self.config, self.runtime, self.inputs.plan, weights=self.weights, broadcasts=True)
+        return self.engine
+
+
+@contextmanager
+def assemble_run(state: RunState, config: RunConfig, inputs: RunInputs, runtime: Runtime) -> Iterator[Assembly]:
+    """Build a run's data stream and engine, before its folder is claimed. All ranks must call this.
+
+    Args:
+        config: The config that `set_up_device` has returned.
+    Raises:
+        UserError: The run's checkpoint, source, data, topology or optimizer cannot be used.
+    """
+    ranks = runtime.ranks
+    # Only rank 0 reads the source. The other ranks get its weights here, and the rest when it resumes.
+    start = check_start(replace(state, config=config), inputs, runtime.precision) if ranks.is_rank_zero else None
+    weights = ranks.broadcast_state(None if start is None else start.initial_weights)
+    with closing(build_training_stream(config, inputs.cache, inputs.plan, runtime)) as stream:
+        assembly = Assembly(config, inputs, runtime, stream, start, weights)
+        # User code gets a temporary directory as Hydra's output directory, because the run folder may not exist.
+        with scratch_job(find_active_job(state.folder)) if assembly.has_user_code else nullcontext():
+            engine = assembly.build_engine()
+            if ranks.size > 1 and isinstance(engine, SingleModelEngine):
+                compare_weights(engine.model, ranks)
+            if start is not None:  # a trial, so that a state that does not fit leaves no run folder
+                start.restore(engine, stream, Progress())
+        del start, weights, engine  # the assembly must hold the only references, so that its user can free them
+        yield assembly
+
+
+def rehearse_run(state: RunState, inputs: RunInputs | None, *, is_local: bool, is_queued: bool) -> list[str]:
+    """Take a run's steps up to the claim of its folder, and return their errors.
+
+    Args:
+        inputs: None if the token cache is unusable, which leaves only the checks of the device.
+        is_local: False if the run will train on another machine, which leaves only the checks that need no device.
+        is_queued: True if a locked folder may belong to the command's own job, which is then awaited.
+    """
+
+    inputs = None if state.action == "refuse" else inputs
+
+    def start() -> None:
+        if not is_local:
+            check_model_code(state.config)
+            if inputs is not None:
+                check_start(state, inputs, None)
+            return
+        config, runtime = set_up_device(state)
+        for note in runtime.notes:
+            _log_once(note)
+        if inputs is not None:
+            with assemble_run(state, config, inputs, runtime):
+                pass
+
+    return collect_errors(start, lambda: None if is_queued else check_unlocked(state))
+
+
+@cache
+def _log_once(note: str) -> None:
+    logger.info(note)

@@ -1,0 +1,258 @@
+"""Decide from a run folder whether its run starts, resumes, is extended, restarts or is skipped. Does not import torch.
+
+Every command and launcher asks `inspect_run`. A job's record describes only its process, never the state of its run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from llama_c4.checkpoint.header import BUDGET_KEYS
+from llama_c4.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRUNK_FILE, list_checkpoints
+from llama_c4.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
+from llama_c4.config.compose import load_config, to_yaml
+from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError, UserError
+from llama_c4.config.identity import diff_settings, run_folder, select_settings
+from llama_c4.config.schema import RunConfig
+from llama_c4.log import get_logger
+from llama_c4.metrics.records import from_strict
+from llama_c4.optim.lr_schedule import max_tokens_for_extension
+from llama_c4.run.code_changes import (
+    accept_changes,
+    describe_code_changes,
+    find_code_changes,
+    record_run_code,
+    take_run_snapshots,
+)
+from llama_c4.run.estimate import build_run_plan, is_mid_round
+from llama_c4.runtime.atomic_io import move_aside, read_json
+from llama_c4.runtime.folder_lock import FolderLock
+from llama_c4.runtime.outcome import JobState
+
+logger = get_logger(__name__)
+
+Action = Literal["start", "resume", "extend", "restart", "skip", "diverged", "refuse"]
+"""What a command does with a run folder.
+
+`start`: train from the beginning, because there is no checkpoint. `resume`, `extend`: continue from the latest
+checkpoint, with the same or a larger budget. `restart`: rename the folder and start in a new one. `skip`, `diverged`:
+keep the outcome of a run that has ended. `refuse`: report an error and change nothing.
+"""
+
+
+@dataclass(frozen=True)
+class RunState:
+    """A run, its folder, and the action that they call for.
+
+    Attributes:
+        reason: The message of a divergence or a refusal.
+        code_changes: The edits of the user's code that cause the refusal or restart. Any other action accepts them.
+    """
+
+    config: RunConfig
+    folder: Path
+    action: Action
+    reason: str = ""
+    code_changes: Sequence[str] = ()
+
+    @property
+    def has_ended(self) -> bool:
+        """True if the run has finished or diverged, and is not trained again."""
+        return self.action in ("skip", "diverged")
+
+    @property
+    def resumes(self) -> bool:
+        """True if the run continues from its own checkpoint."""
+        return self.action in ("resume", "extend")
+
+    def ended_as(self, job_state: JobState) -> bool:
+        """Check whether the run has ended in the way that a job's record says, so that the job need not run again."""
+        return (self.action, job_state) in (("skip", "succeeded"), ("diverged", "diverged"))
+
+
+def inspect_run(config: RunConfig, folder: Path | None = None, *, in_sweep: bool = False) -> RunState:
+    """Read a run's state without writing anything. An unusable folder gives the action `refuse`.
+
+    Args:
+        folder: None derives the folder from the config.
+        in_sweep: Keep a divergence as the run's outcome. A single run tries again instead.
+    """
+    folder = run_folder(config) if folder is None else folder
+    try:
+        return _choose_action(config, folder, in_sweep=in_sweep)
+    except UserError as error:
+        return RunState(config, folder, "refuse", str(error))
+
+
+def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunState:
+    check_usable(folder)
+    if not (folder / CONFIG_FILE).exists():
+        return RunState(config, folder, "start")
+    status, has_checkpoint = read_status(folder), bool(list_checkpoints(folder))
+    is_finished, is_diverged = status["state"] == "finished", status["state"] == "diverged"
+    may_restart = (is_finished or is_diverged) and config.run.on_finished == "restart"
+    if may_restart and not config.training.extend:  # whatever its recipe
+        return RunState(config, folder, "restart")
+    changes = diff_settings(select_settings(load_config(folder), "recipe"), select_settings(config, "recipe"))
+    if changes and not (config.training.extend and changes.keys() <= {*BUDGET_KEYS}):
+        raise CheckpointError(_describe_other_recipe(config, folder, changes))
+    if may_restart and not changes:
+        return RunState(config, folder, "restart")
+    if changes and is_finished and not has_checkpoint:
+        raise CheckpointError(
+            f"training.extend=true: {folder} has finished, but has no checkpoint to extend. Restore its final.pt, or "
+            "choose another run.name to train from the beginning."
+        )
+    has_output = has_checkpoint or (folder / RESULT_FILE).exists()
+    edits = find_code_changes(config, folder) if has_output or is_diverged else []
+    if edits and config.run.code_change != "accept":
+        # The edit may have fixed a divergence, and without a checkpoint there is nothing to resume.
+        is_refused = config.run.code_change == "refuse" and has_output
+        return RunState(config, folder, "refuse" if is_refused else "restart", code_changes=edits)
+    if is_finished and not changes:
+        if config.run.on_finished == "refuse" and not edits:
+            raise CheckpointError(
+                f"{folder} holds the same run, already finished; set run.on_finished=skip to accept its result, "
+                "run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
+            )
+        return RunState(config, folder, "skip", code_changes=edits)
+    if is_diverged and in_sweep and not changes:
+        reason = f"{status.get('message')} (in an earlier attempt; add run.on_finished=restart to train it again)"
+        return RunState(config, folder, "diverged", reason, edits)
+    action: Action = "start" if not has_checkpoint else "extend" if changes else "resume"
+    return RunState(config, folder, action, code_changes=edits)
+
+
+def _describe_other_recipe(config: RunConfig, folder: Path, changes: Mapping[str, str]) -> str:
+    """List the changed settings, and suggest an extension or a branch where one is possible."""
+    listed = "".join(f"\n  {change}" for change in changes.values())
+    message = (
+        f"{folder} holds a run with a different recipe (saved → requested):{listed}\n"
+        "Revert these settings, or choose another run.name"
+    )
+    if changes.keys() <= {*BUDGET_KEYS} and _can_extend(config, folder):
+        return f"{message}, or set training.extend=true to resume with the larger budget"
+    if not list_checkpoints(folder) or any(key.startswith(("model.", "training.source_digest")) for key in changes):
+        return message
+    advice = f"with these settings, start a new run with training.branch_from={folder}"
+    if not any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
+        return f"{message}. To continue from its checkpoint {advice}"
+    if (folder / TRUNK_FILE).is_file():
+        return f"{message}. To continue from before its learning-rate decay {advice}/{TRUNK_FILE}"
+    return (
+        f"{message}. To continue from its checkpoint {advice} (if its learning rate has decayed, that may raise it "
+        "again, unless you name a checkpoint from before the decay)"
+    )
+
+
+def _can_extend(config: RunConfig, folder: Path) -> bool:
+    """Check whether the run in a folder can be extended to the token budget of `config`.
+
+    The new budget must be larger. If the run has finished, it must have a checkpoint, and must not have ended with a
+    decayed learning rate or in the middle of a round of local steps.
+    """
+    try:
+        saved = load_config(folder, ["training.extend=true"])
+    except ConfigError:
+        return False
+    plan = build_run_plan(saved)
+    last_extensible = max_tokens_for_extension(
+        saved.lr_schedule, batch_tokens=saved.training.batch_tokens, total_targets=plan.total_targets
+    )
+    if (folder / RESULT_FILE).exists() and (
+        last_extensible != plan.total_targets or is_mid_round(saved, plan.num_updates) or not list_checkpoints(folder)
+    ):
+        return False
+    return plan.total_targets < build_run_plan(config).total_targets
+
+
+def list_refusals(states: Iterable[RunState], *, restart_hint: str | None = None) -> list[str]:
+    """List the errors of the refused runs. All runs with edited code share one error.
+
+    Args:
+        restart_hint: Refuse a restart after an edit too, and suggest this instead.
+    """
+    refused = [state for state in states if state.action == "refuse" or (state.action == "restart" and restart_hint)]
+    edited = {state.folder: state.code_changes for state in refused if state.code_changes}
+    errors = [state.reason for state in refused if state.reason]
+    return [*dict.fromkeys(errors), *([describe_code_changes(edited, restart_hint)] if edited else [])]
+
+
+def raise_if_refused(*states: RunState, restart_hint: str | None = None) -> None:
+    """Raise CheckpointError with the errors of `list_refusals`, if there are any."""
+    if errors := list_refusals(states, restart_hint=restart_hint):
+        raise CheckpointError("\n".join(errors))
+
+
+def prepare_folder(state: RunState) -> None:
+    """Rename the folder of a run that restarts, or record its accepted edits, so that any later job finds it ready.
+
+    Raises:
+        CheckpointError: The run is refused, or another process is using the folder to be renamed.
+    """
+    raise_if_refused(state)
+    if state.action == "restart":
+        with FolderLock(state.folder):
+            if inspect_run(state.config, state.folder).action == "restart":  # another command may have been faster
+                _rename_folder(state)
+    elif state.code_changes:
+        accept_changes(state.folder, take_run_snapshots(state.config), state.code_changes)
+
+
+def _rename_folder(state: RunState) -> None:
+    cause = "the code has changed" if state.code_changes else "run.on_finished=restart"
+    logger.info(f"{state.folder}: {cause}; moved the run to {move_aside(state.folder, label=OLD_LABEL)}")
+
+
+def claim_run_folder(config: RunConfig, path: Path, *, in_sweep: bool = False) -> tuple[RunFolder, RunState]:
+    """Lock a run folder, read its state under the lock, and make it ready for training unless the run has ended.
+
+    Raises:
+        CheckpointError: The folder is in use, or the run is refused.
+    """
+    with ExitStack() as stack:
+        folder = stack.enter_context(RunFolder.claim(path, config_yaml=to_yaml(config)))
+        state = RunState(config, path, "start") if folder.is_new else inspect_run(config, path, in_sweep=in_sweep)
+        if state.action != "restart":
+            prepare_folder(state)
+            if not state.has_ended:
+                folder.user_code = record_run_code(config, path, is_resumed=state.resumes)
+            if state.action == "start":
+                folder.keep_records()
+            stack.pop_all()
+            return folder, state
+        _rename_folder(state)
+    # The lock file moved with the old folder, so the path must be claimed again; another process may get it first.
+    return claim_run_folder(config, path, in_sweep=in_sweep)
+
+
+def skip_run(state: RunState) -> int:
+    """Report the outcome of a run that has ended, as if it had just been trained, and return the exit code 0.
+
+    Raises:
+        DivergedError: The run has diverged.
+        CheckpointError: Its result.json is missing or corrupt.
+    """
+    if state.action == "diverged":
+        raise DivergedError(state.reason)
+    loss = read_json(state.folder / RESULT_FILE).get("loss")
+    hint = "; run `llama-c4 evaluate` to get one" if list_checkpoints(state.folder) else ""
+    result = f"without a final evaluation{hint}" if loss is None else f"loss {loss:.4f}"
+    logger.info(f"{state.folder}: already finished ({result}); nothing to do")
+    return 0
+
+
+def read_loss(folder: Path) -> float | None:
+    """Read a run's final validation loss in nats: inf if it diverged, and None if it has no loss."""
+    status = read_status(folder)["state"] if (folder / STATUS_FILE).is_file() else None
+    if status != "finished":
+        return math.inf if status == "diverged" else None
+    loss = from_strict(read_json(folder / RESULT_FILE)).get("loss")
+    if loss is None:
+        return None
+    return float(loss) if math.isfinite(loss) else math.inf

@@ -1,0 +1,93 @@
+"""The outcome of a job, which every launcher derives and reports in the same way."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple
+
+from llama_c4.config.errors import DivergedError, TrainingError, UserError
+from llama_c4.config.formatting import format_count
+from llama_c4.log import get_logger
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, STOP_EXIT_CODES
+
+logger = get_logger(__name__)
+
+JobState = Literal[
+    "deferred", "pending", "running", "succeeded", "failed", "diverged", "stopped", "cancelled", "skipped", "unknown"
+]
+"""The state of a job.
+
+`deferred`: not submitted yet, because SLURM limits the number of jobs in its queue.
+`stopped`: preempted or interrupted, and waiting for its next attempt. `skipped`: not needed by the stage's plan.
+`unknown`: neither the job's status file nor the scheduler gives a result.
+"""
+
+
+class JobOutcome(NamedTuple):
+    """The state in which a job has ended, the reason for it, and the exit code of a process that ran only this job."""
+
+    state: JobState
+    reason: str = ""
+    exit_code: int = 0
+
+    @classmethod
+    def from_exit_code(cls, exit_code: int) -> JobOutcome:
+        """Interpret the exit code of a job that has not raised an error."""
+        if exit_code in STOP_EXIT_CODES:
+            return cls("stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", exit_code)
+        return cls("failed", f"exit code {exit_code}", exit_code) if exit_code else cls("succeeded")
+
+    @classmethod
+    def from_error(cls, error: BaseException) -> JobOutcome:
+        """Interpret the exception that has ended a job."""
+        if isinstance(error, KeyboardInterrupt):
+            return cls("stopped", "interrupted", EXIT_INTERRUPTED)
+        if isinstance(error, SystemExit):
+            if isinstance(error.code, int) and 0 < error.code < 256:
+                return cls.from_exit_code(error.code)
+            return cls("failed", f"sys.exit({error.code!r}) ended the job before it had finished", 1)
+        if isinstance(error, UserError | TrainingError):
+            return cls("diverged" if isinstance(error, DivergedError) else "failed", str(error), error.exit_code)
+        return cls("failed", f"{type(error).__name__}: {error}", 1)
+
+
+def run_job(
+    job: Callable[[], int | None], *, log_prefix: str = "", propagate: tuple[type[Exception], ...] = ()
+) -> JobOutcome:
+    """Call a function that returns an exit code or nothing. An error is logged and becomes the outcome.
+
+    Args:
+        propagate: The errors to raise instead, because later jobs could not run either.
+    """
+    try:
+        return JobOutcome.from_exit_code(job() or 0)
+    except propagate:
+        raise
+    except (Exception, KeyboardInterrupt, SystemExit) as error:
+        outcome = JobOutcome.from_error(error)
+        if isinstance(error, Exception) and not isinstance(error, UserError | TrainingError):
+            traceback.print_exc()
+        elif outcome.state != "stopped":
+            logger.error(f"{log_prefix}{outcome.reason}")
+        return outcome
+
+
+def report_outcomes(outcomes: Sequence[tuple[str, JobOutcome]]) -> int:
+    """Log the jobs that did not succeed, and return the command's exit code.
+
+    Args:
+        outcomes: The name and outcome of each job.
+    Returns:
+        The exit code of a stopped job (75 or 130) if there is one, 1 if a job failed or diverged, and otherwise 0.
+    """
+    stopped = [outcome for _, outcome in outcomes if outcome.state == "stopped"]
+    if failures := [
+        f"{name}: {outcome.state}: {outcome.reason or 'reason unknown'}"
+        for name, outcome in outcomes
+        if outcome.exit_code and outcome.state != "stopped"
+    ]:
+        logger.error("\n  ".join([f"{len(failures)} of {len(outcomes)} jobs failed:", *failures]))
+    if stopped:
+        logger.error(f"{format_count(len(stopped), 'job')} stopped; run the same command to resume")
+    return stopped[0].exit_code if stopped else int(bool(failures))

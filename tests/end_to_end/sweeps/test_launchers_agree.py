@@ -1,0 +1,151 @@
+"""Every launcher does the same with a run folder in a given state, whatever its own job records say."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import load_config
+from llama_c4.model import llama
+from llama_c4.run.train import run_training
+from tests.end_to_end.conftest import micro_overrides
+from tests.end_to_end.runs import StopAt
+
+LAUNCHERS = {
+    "basic": [],
+    "packed": ["hydra/launcher=packed"],
+    "joblib": ["hydra/launcher=joblib", "hydra.launcher.n_jobs=1"],
+    "debug": ["hydra/launcher=debug"],
+    "local": ["hydra/launcher=submitit_local", "hydra.launcher.slots=2"],
+    "slurm": ["hydra/launcher=submitit_slurm", "hydra.launcher.partition=main", "hydra.launcher.cpus_per_task=1"],
+    "campaign": ["hydra/launcher=debug"],
+}
+SHORT = ["training.total_tokens=560", "logging.progress=off", "runtime.precision=float64", "optim.grad_clip=null"]
+CALLBACK = "class Hook:\n    def on_update_end(self, run):\n        return {}\n"
+
+
+def interrupt(folder):
+    config = load_config(folder)
+    shutil.rmtree(folder)
+    assert run_training(config, stop=StopAt(10)) == 75
+
+
+def lose_checkpoints(folder):
+    interrupt(folder)
+    shutil.rmtree(folder / "rescue")
+
+
+# Scenario → its learning rate, the change to its folder after the first command, and what the second command must do.
+SCENARIOS = {
+    "finished": (1e-3, lambda folder: None, "nothing"),
+    "interrupted": (2e-3, interrupt, "resumed"),
+    "deleted": (3e-3, shutil.rmtree, "started"),
+    "checkpoints lost": (4e-3, lose_checkpoints, "started, kept the old metrics"),
+    "diverged": (1e300, lambda folder: None, "nothing"),
+}
+
+
+def read_attempts(folder):
+    path = folder / "lineage.jsonl"
+    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+
+
+def describe_change(folder, earlier_attempts):
+    """Name what a command has done with a run folder."""
+    if not (attempts := [attempt for attempt in read_attempts(folder) if attempt not in earlier_attempts]):
+        return "nothing"
+    (attempt,) = attempts
+    return (
+        ("resumed" if attempt["resumed_from"] else "started")
+        + (", kept the old metrics" if (folder / "metrics.jsonl.old-1").exists() else "")
+        + (", kept the old folder" if folder.with_name(f"{folder.name}.old-1").exists() else "")
+    )
+
+
+def find_folders():
+    """Map each learning rate to its run folder."""
+    folders = [path.parent for path in Path("outputs").rglob("status.json") if ".old-" not in path.parent.name]
+    return {load_config(folder).optim.lr: folder for folder in folders}
+
+
+def read_loss(folder):
+    return json.loads((folder / "result.json").read_text())["loss"]
+
+
+@pytest.fixture
+def launch(request, micro_cache, tmp_path, monkeypatch):
+    """`launch(lrs, *overrides)` runs a sweep or a one-stage campaign in this process, and returns its exit code."""
+    name = request.param
+    if name == "slurm":
+        request.getfixturevalue("slurm")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).resolve().parents[3]))
+    micro = [*(text for text in micro_overrides(micro_cache, Path()) if not text.startswith("run.")), *SHORT]
+
+    def launch(lrs, *overrides):
+        if name != "campaign":
+            return main(["train", "-m", *micro, f"optim.lr={','.join(map(str, lrs))}", *LAUNCHERS[name], *overrides])
+        stages = {"only": {"axes": {"optim.lr": list(lrs)}}}
+        Path("c.yaml").write_text(yaml.safe_dump({"name": "c", "overrides": micro, "seeds": [42], "stages": stages}))
+        return main(["campaign", "c.yaml", *LAUNCHERS[name], *overrides])
+
+    launch.name = name
+    return launch
+
+
+EVERY_LAUNCHER = [pytest.param(name, marks=[pytest.mark.slurm] if name == "slurm" else []) for name in LAUNCHERS]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
+def test_repeated_command_acts_on_the_state_of_each_run(launch):
+    lrs = [lr for lr, _, _ in SCENARIOS.values()]
+    assert launch(lrs) == 1
+    folders = find_folders()
+    losses = {lr: read_loss(folders[lr]) for lr in lrs[:-1]}
+    for lr, change, _ in SCENARIOS.values():
+        change(folders[lr])
+    attempts = {lr: read_attempts(folder) for lr, folder in folders.items()}
+    assert launch(lrs) == 1  # the divergence is still the result
+    changes = {name: describe_change(folders[lr], attempts[lr]) for name, (lr, _, _) in SCENARIOS.items()}
+    assert changes == {name: expected for name, (_, _, expected) in SCENARIOS.items()}
+    assert {lr: read_loss(folders[lr]) for lr in losses} == pytest.approx(losses, abs=1e-9)
+    if launch.name == "campaign":  # its promotions have used the results, so it has no restart
+        return
+    restarted = [lrs[0], lrs[-1]]
+    assert launch(restarted, "run.on_finished=restart") == 1
+    assert [describe_change(folders[lr], attempts[lr]) for lr in restarted] == ["started, kept the old folder"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
+def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
+    module = Path(f"hook_of_{launch.name}.py")
+    module.write_text(CALLBACK)
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    callback = [f"+callbacks.c._target_={module.stem}.Hook", "+callbacks.c.affects_training=true"]
+    assert launch([1e-3], *callback) == 0
+    (folder,) = find_folders().values()
+    attempts = read_attempts(folder)
+    module.write_text(CALLBACK.replace("{}", "None"))
+    monkeypatch.delitem(sys.modules, module.stem)
+    assert launch([1e-3], *callback) == 2 and "code has changed" in capsys.readouterr().err
+    assert describe_change(folder, attempts) == "nothing"
+    if launch.name != "campaign":
+        assert launch([1e-3], *callback, "run.code_change=restart") == 0
+        assert describe_change(folder, attempts) == "started, kept the old folder"
+
+
+@pytest.mark.parametrize("launch", ["basic", "packed", "debug"], indirect=True)
+def test_edit_of_the_built_in_model_that_training_would_ignore_is_rejected(launch, monkeypatch, capsys):
+    edited = (lambda self, x: self.w_down(self.w_gate(x).relu().square() * self.w_up(x))).__code__
+    monkeypatch.setattr(llama.SwiGLU.forward, "__code__", edited.replace(co_qualname="SwiGLU.forward"))
+    monkeypatch.setattr("llama_c4.launch.sweeps.packed_sweep.plan_packs", lambda runs: [runs])  # no child process
+    assert launch([1e-3, 2e-3]) == 1
+    assert "fused_llama.py" in capsys.readouterr().err and not find_folders()

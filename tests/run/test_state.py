@@ -1,0 +1,144 @@
+"""The action for every combination of a run folder's state and the settings that concern it."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from dataclasses import replace
+from functools import cache
+
+import pytest
+
+from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import CheckpointError, DivergedError
+from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, read_loss, skip_run
+from tests.campaign.slots import write_run
+from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
+
+LARGER, OTHER = "training.total_tokens=4480", "optim.lr=0.003"
+UNFINISHED = ["starting", "training", "evaluating", "interrupted", "failed"]
+
+
+@cache
+def compose(*overrides):
+    return compose_config([*SHAPE, *DATA, *BUDGET, "lr_schedule=constant", "run.name=a", *overrides])
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "outputs" / "a"
+
+
+def store(folder, status, *, has_checkpoint=True):
+    write_run(compose(), 3.250049 if status == "finished" else status)
+    if has_checkpoint:
+        (folder / "final.pt").touch()
+
+
+def configure(*overrides, on_finished="refuse"):
+    config = compose(*overrides)
+    return replace(config, run=replace(config.run, on_finished=on_finished))
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.parent.rglob("*") if path.is_file() and path.name != ".lock"}
+
+
+EXTEND = (LARGER, "training.extend=true")
+# Status, has a checkpoint, overrides → the action with run.on_finished=refuse, skip and restart.
+ACTIONS = [
+    *((status, True, (), "resume resume resume") for status in UNFINISHED),
+    *((status, False, (), "start start start") for status in UNFINISHED),
+    ("interrupted", True, (OTHER,), "refuse refuse refuse"),
+    ("interrupted", True, (LARGER,), "refuse refuse refuse"),
+    ("interrupted", True, EXTEND, "extend extend extend"),
+    ("interrupted", False, EXTEND, "start start start"),
+    ("interrupted", True, (*EXTEND, OTHER), "refuse refuse refuse"),
+    ("finished", True, (), "refuse skip restart"),
+    ("finished", False, (), "refuse skip restart"),
+    ("finished", True, (OTHER,), "refuse refuse restart"),
+    ("finished", True, (LARGER,), "refuse refuse restart"),
+    ("finished", True, ("training.extend=true",), "refuse skip restart"),
+    ("finished", True, EXTEND, "extend extend extend"),
+    ("finished", False, EXTEND, "refuse refuse refuse"),
+    ("diverged", True, (), "resume resume restart"),
+    ("diverged", False, (), "start start restart"),
+    ("diverged", True, (OTHER,), "refuse refuse restart"),
+]
+
+
+@pytest.mark.parametrize(("status", "has_checkpoint", "overrides", "actions"), ACTIONS)
+def test_action_follows_from_the_folder_and_the_settings(folder, status, has_checkpoint, overrides, actions):
+    store(folder, status, has_checkpoint=has_checkpoint)
+    before = read_files(folder)
+    for policy, action in zip(("refuse", "skip", "restart"), actions.split(), strict=True):
+        config = configure(*overrides, on_finished=policy)
+        assert inspect_run(config).action == action
+        keeps_divergence = status == "diverged" and action in ("start", "resume")
+        assert inspect_run(config, in_sweep=True).action == ("diverged" if keeps_divergence else action)
+    assert read_files(folder) == before
+
+
+def test_missing_folder_starts_and_is_not_created(folder):
+    assert inspect_run(configure()).action == "start" and not folder.parent.exists()
+
+
+@pytest.mark.parametrize(
+    ("status", "has_checkpoint", "overrides", "pattern"),
+    [
+        ("finished", True, (), r"already finished.* run\.on_finished=skip .* run\.on_finished=restart"),
+        ("failed", False, (OTHER,), r"\n  optim\.lr: \S+ → 0\.003\n.* run\.name$"),
+        ("finished", True, (LARGER,), r"2240 → 4480\n.*run\.name.*training\.extend=true"),
+        ("finished", False, (LARGER,), r"2240 → 4480\n.* choose another run\.name$"),
+        ("finished", True, (OTHER,), r"training\.branch_from=outputs/a$"),
+    ],
+)
+def test_refusal_names_the_ways_to_continue_and_changes_nothing(folder, status, has_checkpoint, overrides, pattern):
+    store(folder, status, has_checkpoint=has_checkpoint)
+    before, state = read_files(folder), inspect_run(configure(*overrides))
+    with pytest.raises(CheckpointError, match=pattern):
+        claim_run_folder(state.config, state.folder)
+    assert read_files(folder) == before
+
+
+def test_restart_keeps_every_old_folder_and_logs_its_path(folder, capsys):
+    config, ids = configure(on_finished="restart"), []
+    for _ in range(3):
+        claimed, state = claim_run_folder(config, folder)
+        with claimed:
+            assert claimed.is_new and state.action == "start"
+            claimed.write_status("finished", update=9, targets=90, total_targets=90)
+            ids.append(claimed.run_id)
+    folders = [folder.with_name(name) for name in ("a.old-1", "a.old-2", "a")]
+    assert [read_status(path)["run_id"] for path in folders] == ids and len(set(ids)) == 3
+    assert [line.rpartition(" ")[2] for line in capsys.readouterr().out.splitlines()] == [*map(str, folders[:2])]
+
+
+def test_two_commands_that_restart_a_run_rename_it_once(folder):
+    store(folder, "finished")
+    state = inspect_run(configure(on_finished="restart"))
+    prepare_folder(state)
+    prepare_folder(state)
+    assert [path.parent.name for path in folder.parent.glob("*/config.yaml")] == ["a.old-1"]
+    assert not folder.with_name("a.old-2").exists()
+
+
+def test_ended_run_reports_its_outcome(folder, capsys):
+    store(folder, "finished")
+    assert skip_run(state := inspect_run(configure(on_finished="skip"))) == 0 and read_loss(folder) == 3.250049
+    assert re.search(r"a: .*finished.*3\.2500", capsys.readouterr().out)
+    (folder / "result.json").write_text(json.dumps({"loss": None}))
+    assert skip_run(state) == 0 and read_loss(folder) is None and "llama-c4 evaluate" in capsys.readouterr().out
+    (folder / "final.pt").unlink()
+    assert skip_run(state) == 0 and "llama-c4 evaluate" not in capsys.readouterr().out
+    store(folder, "diverged")
+    with pytest.raises(DivergedError, match=r"run\.on_finished=restart"):
+        skip_run(inspect_run(configure(), in_sweep=True))
+    assert read_loss(folder) == math.inf
