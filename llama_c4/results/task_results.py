@@ -72,6 +72,8 @@ class TaskResult:
         num_fewshot: Examples in each prompt; the maximum over a group's tasks.
         config_digest: Identifies the tasks' metrics and versions.
         items_digest: Identifies the documents and prompts, in order.
+        merged_spaces: Whether a text's leading space was merged with the one that the tokenizer prepends. None for a
+            result from before version 0.9.0, which scored a blank token there.
     """
 
     name: str
@@ -88,12 +90,19 @@ class TaskResult:
     config_digest: str
     items_digest: str
     scores: tuple[Score, ...]
+    merged_spaces: bool | None = None
 
     @property
     def file_name(self) -> str:
         weights = (self.checkpoint, self.worker, self.weights_digest, self.context_length, self.precision)
         name = re.sub(r"[^\w-]", "_", self.name, flags=re.ASCII)[:100]
-        return f"{name}-{compute_digest([self.name, *weights, self.config_digest, self.items_digest])}.json"
+        encoding = ["merged_spaces"] if self.merged_spaces else []
+        return f"{name}-{compute_digest([self.name, *weights, self.config_digest, self.items_digest, *encoding])}.json"
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        """Orders a model's results on one task: those that scored a blank token come first, then the smaller ones."""
+        return bool(self.merged_spaces), self.num_items
 
     def format_task(self, score: Score) -> str:
         """Format a score's task with its number of few-shot examples."""
@@ -136,8 +145,8 @@ def read_results(path: Path, errors: list[str]) -> dict[Path, TaskResult]:
 
 
 def select_largest(results: Iterable[TaskResult]) -> list[TaskResult]:
-    """Keep one result per checkpoint, worker, task and few-shot setting: the last among those with the most items."""
-    by_key = {(r.update, r.worker, r.name, r.num_fewshot): r for r in sorted(results, key=lambda r: r.num_items)}
+    """Keep one result per checkpoint, worker, task and few-shot setting: the last among those of the highest rank."""
+    by_key = {(r.update, r.worker, r.name, r.num_fewshot): r for r in sorted(results, key=lambda r: r.rank)}
     return sorted(by_key.values(), key=lambda r: (r.update or 0, -1 if r.worker is None else r.worker, r.name))
 
 

@@ -96,6 +96,12 @@ def compare_tasks(
             seeded = list(zip((seed for seed, _ in (*recipe_a, *recipe_b)), ratios, strict=True))
             by_seed = [seeded[: len(recipe_a)], seeded[len(recipe_a) :]]
             first = results[0]
+            if {None, True} <= {r.merged_spaces for r in results}:
+                stale = ", ".join(r.model for r in results if r.merged_spaces is None)
+                raise DataError(
+                    f"{first.name}: the results of {stale} are from before version 0.9.0, which scored an extra blank "
+                    "token with Llama 2's kind of tokenizer. Run `llama-c4 evaluate --tasks` on them again."
+                )
             if len({r.context_length for r in results}) > 1 and any(s.truncated for r in results for s in r.scores):
                 warnings.append(f"{first.name}: the context lengths differ, and some items are truncated")
             for score in first.scores:
@@ -183,7 +189,7 @@ def _match_results(
                 f"{name}: {subject} cannot be paired, because {_describe_mismatch(latest)}. Evaluate them with the "
                 "same task definition, --num_fewshot and --limit."
             )
-        largest = {shared[key].num_fewshot: key for key in sorted(shared, key=lambda key: shared[key].num_items)}
+        largest = {shared[key].num_fewshot: key for key in sorted(shared, key=lambda key: shared[key].rank)}
         matches += [[by_key[key] for by_key in files] for _, key in sorted(largest.items())]
     return matches
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -32,6 +32,7 @@ class HarnessModel(TemplateLM):
     Attributes:
         max_length: The most tokens that the model reads at once.
         truncated: The texts of the requests that did not fit: (context, continuation), or (prompt,) for generation.
+        num_merged_spaces: Number of texts whose leading space was merged with the one that the tokenizer prepends.
     """
 
     def __init__(self, run: LoadedRun, *, batch_size: int | None = None, context_length: int | None = None) -> None:
@@ -41,7 +42,10 @@ class HarnessModel(TemplateLM):
         self.run, self._device = run, run.runtime.device
         self.max_length = context_length or (limit if run.is_foreign else validation_length)
         self.truncated: set[tuple[str, ...]] = set()
+        self.num_merged_spaces = 0
         self._encoder = run.prompt_encoder
+        self._encode = (self._encoder or run.tokenizer).encode
+        self._doubles_leading_space = _doubles_leading_space(self._encode)
         self._rng = make_generator(0, "tasks")
         self._scorer = Scorer(
             model=run.language_model,
@@ -59,8 +63,15 @@ class HarnessModel(TemplateLM):
         return self.run.bos_id
 
     def tok_encode(self, string: str, add_special_tokens: bool | None = None, **_: Any) -> list[int]:
-        """Encode a text. Unless `add_special_tokens` is False, start it as the model's texts start."""
-        ids = (self._encoder or self.run.tokenizer).encode(string)
+        """Encode a text. Unless `add_special_tokens` is False, start it as the model's texts start.
+
+        The harness starts an answer with a space even if it has no context. As in transformers 5, a tokenizer that
+        prepends a space does not add a second one, which would become a blank token.
+        """
+        if self._doubles_leading_space and string.startswith(" ") and string != " ":
+            string = string[1:]
+            self.num_merged_spaces += 1
+        ids = self._encode(string)
         if add_special_tokens is False:
             return ids
         return [self.run.bos_id, *ids] if self._encoder is None else self._encoder.add_prefix(ids)
@@ -149,6 +160,14 @@ class HarnessModel(TemplateLM):
                     done, num_tokens = done + 1, num_tokens + len(output)
                     display.update(tokens=num_tokens, fraction=done / len(requests))
         return texts
+
+
+def _doubles_leading_space(encode: Callable[[str], list[int]]) -> bool:
+    """Check whether a tokenizer prepends a space to every text, even to one that starts with a space, as Llama 2's."""
+    try:
+        return encode("a a") == 2 * encode("a") and encode(" a") != encode("a")
+    except DataError:  # a vocabulary without "a" and without an unknown token
+        return False
 
 
 def _read_generation_options(options: Mapping[str, Any], task: str | None) -> tuple[Sampling, tuple[str, ...]]:

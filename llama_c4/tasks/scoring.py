@@ -104,10 +104,11 @@ class Scorer:
         Raises:
             DivergedError: The logits are not finite.
         """
-        model, size = self.model, self._count_sequences(len(prompts[0]) + sampling.tokens)
+        model, length = self.model, len(prompts[0]) + sampling.tokens
+        size = self._count_sequences(length)
         for start in range(0, len(prompts), size):
             tokens = pending = self._to_tensor(prompts[start : start + size])
-            decoder = CachedDecoder(model) if isinstance(model, Llama) and model.can_use_fast_path() else None
+            decoder = CachedDecoder(model, length) if isinstance(model, Llama) and model.can_use_fast_path() else None
             outputs: list[list[int]] = [[] for _ in tokens]
             active = list(range(len(tokens)))
             while active and len(outputs[active[0]]) < sampling.tokens:

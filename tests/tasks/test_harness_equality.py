@@ -11,10 +11,15 @@ from statistics import fmean
 from typing import Any
 
 import pytest
+import torch
 
 import llama_c4
 from llama_c4.commands.main import main
-from tests.tasks.conftest import DEFINITIONS, NUM_ROWS, write_task
+from llama_c4.model import generation
+from llama_c4.model.fused_llama import KVCache
+from llama_c4.results.task_results import read_results, select_largest
+from tests.data.small_corpus import sentencepiece_json
+from tests.tasks.conftest import DEFINITIONS, NUM_ROWS, build_rows, write_task
 
 pytestmark = pytest.mark.slow
 SMOLLM, COMMIT = "HuggingFaceTB/SmolLM2-135M", "93efa2f097d58c2a74874c7e644dbc9b0cee75a2"
@@ -143,3 +148,56 @@ def test_smollm2_gives_the_golden_items(smollm, shared, evaluate, tmp_path, monk
         bits = fmean(item["gold_bits_per_byte"] for item in golden if item["task"] == task)
         assert scores[task, "answer_bits_per_byte"]["value"] == pytest.approx(bits, abs=1e-4)
     assert scores["local_lambada_openai", "perplexity"]["value"] == pytest.approx(13.8597, abs=2e-3)
+
+
+@pytest.fixture
+def llama2(tmp_path: Path) -> Path:
+    """A random Llama with Llama 2's kind of tokenizer.json, which transformers reads with `LlamaTokenizer`."""
+    transformers = pytest.importorskip("transformers")
+    torch.manual_seed(0)
+    shape = {"hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=400, max_position_embeddings=512, initializer_range=0.5, **shape)
+    transformers.LlamaForCausalLM(config).save_pretrained(folder := tmp_path / "llama2")
+    (folder / "tokenizer.json").write_bytes(sentencepiece_json())
+    (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "LlamaTokenizer", "eos_token": "</s>"}')
+    return folder
+
+
+def test_llama_2_tokenizer_adds_no_blank_token(harness, evaluate, llama2, tmp_path):
+    rows = [row | {"question": f" {row['question']}", "page": f"  {row['page']}"} for row in build_rows()[:3]]
+    write_task(tmp_path / "tasks", "blank_quiz", "quiz", metric_list=["acc", "acc_mutual_info"])
+    for name in ("pairs", "cloze", "pages", "writing"):
+        write_task(tmp_path / "tasks", f"blank_{name}", name, rows)
+    scores = evaluate(llama2, str(tmp_path / "tasks"), "--output_path", str(tmp_path / "items"))
+    tasks = [f"blank_{name}" for name in DEFINITIONS]
+    reference = run_harness(harness, load_reference(str(llama2)), tmp_path / "tasks", tasks)
+    assert_equal_items(read_items(tmp_path / "items"), reference)
+    expected = reference["results"]["blank_quiz"]["acc_mutual_info,none"]
+    assert scores["blank_quiz", "acc_mutual_info"]["value"] == pytest.approx(expected)
+
+
+def test_results_with_a_blank_token_are_kept_apart(evaluate, llama2, tmp_path, monkeypatch, capsys):
+    old, new = tmp_path / "old", tmp_path / "new"
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("llama_c4.tasks.harness_model._doubles_leading_space", lambda _: False)
+        evaluate(llama2, "pairs,cloze", "--output_path", str(old))
+    for file in old.glob("*.json"):
+        file.write_text(json.dumps({k: v for k, v in json.loads(file.read_text()).items() if k != "merged_spaces"}))
+    evaluate(llama2, "pairs,cloze", "--output_path", str(new))
+    assert main(["compare", str(old), str(new), "--tasks", "cloze"]) == 0
+    assert main(["compare", str(old), str(new), "--tasks", "pairs"]) == 2
+    assert "blank token" in capsys.readouterr().err
+    shutil.copytree(new, old, dirs_exist_ok=True)
+    assert sorted(file.name[:5] for file in old.glob("*.json")) == ["cloze", "pairs", "pairs"]
+    assert main(["compare", str(old), str(new)]) == 0
+    evaluate(llama2, "pairs", "--limit", "2", "--output_path", str(tmp_path / "small"))
+    stored = [result for folder in (tmp_path / "small", old) for result in read_results(folder, []).values()]
+    (selected,) = select_largest(r for r in stored if r.num_items == 2 or r.merged_spaces is None)
+    assert selected.num_items == 2
+
+
+def test_kv_cache_is_sized_for_the_request(evaluate, llama2, tmp_path, monkeypatch):
+    capacities = []
+    monkeypatch.setattr(generation, "KVCache", lambda capacity: capacities.append(capacity) or KVCache(capacity))
+    evaluate(llama2, "writing", "--limit", "1", "--output_path", str(tmp_path / "items"))
+    assert capacities == [len(llama_c4.load(llama2).tokenizer.encode(build_rows()[0]["question"])) + 5]
