@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import importlib
 import re
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -18,15 +17,21 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.pretrained.hub import collapse_retry_messages
 from llama_c4.config.pretrained.tokenizer_files import download_tokenizer_file
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
+from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
+
+logger = get_logger(__name__)
 
 OPEN_DELAYS_SECONDS = (1.0,)
 """Delays before reopening a stream that has yielded no rows. The Hub client has already retried by then."""
 READ_DELAYS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0)
 """Backoff delays after a failure in mid-stream. A successfully read row resets the backoff."""
+RATE_LIMIT_SECONDS, MAX_RATE_LIMIT_WAITS = 300, 4
+"""The length of the Hub's rate limit window, which bounds each wait, and the number of waits without a new row."""
 BOOKMARK_ROWS = 1000
 """Rows between bookmarks, the saved positions from which a failed stream can resume."""
 
+_TOKEN_HINT = "Set HF_TOKEN: without a token, all users of a network address share one limit."
 _OFFLINE_HINT = (
     "To work offline, use local files (data=c4_files data.files=/path/to/en data.tokenizer=/path/to/tokenizer.json) "
     "or the embedded corpus (data=sample)."
@@ -34,15 +39,15 @@ _OFFLINE_HINT = (
 
 
 @contextlib.contextmanager
-def _use_client(name: str) -> Iterator[Any]:
-    """Import `datasets` or `huggingface_hub`, and limit its retries and retry messages inside the context."""
-    library = importlib.import_module(name)
+def _limit_retries() -> Iterator[None]:
+    """Limit the retries and retry messages of `datasets`, which retries 20 times within each of our own retries."""
+    import datasets
+
     with collapse_retry_messages(), contextlib.ExitStack() as restore:
-        if name == "datasets":  # by default, `datasets` retries 20 times within each of our own retries
-            for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
-                restore.callback(setattr, library.config, key, getattr(library.config, key))
-                setattr(library.config, key, 1)
-        yield library
+        for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
+            restore.callback(setattr, datasets.config, key, getattr(datasets.config, key))
+            setattr(datasets.config, key, 1)
+        yield
 
 
 class HubDataset:
@@ -110,8 +115,8 @@ def stream_rows(
         DataError: The stream cannot be opened, or stays unavailable for minutes after a failure.
     """
     position = _StreamPosition()
-    failures = 0
-    with _use_client("datasets"):
+    failures = waits = 0
+    with _limit_retries():
         while True:
             rows_before = position.num_yielded
             try:
@@ -122,7 +127,15 @@ def stream_rows(
             except DataError:
                 raise
             except Exception as error:  # HTTP, fsspec and Arrow errors share no base class; retried or re-raised
-                failures = 1 if position.num_yielded > rows_before else failures + 1
+                if position.num_yielded > rows_before:
+                    failures = waits = 0
+                if (seconds := _read_rate_limit(error)) is not None:
+                    if (waits := waits + 1) > MAX_RATE_LIMIT_WAITS:
+                        raise DataError(f"{name}: the Hub's rate limit persists (HTTP 429). {_TOKEN_HINT}") from error
+                    logger.warning(f"{name}: the Hub's rate limit is reached; waiting {seconds} s. {_TOKEN_HINT}")
+                    sleep(seconds)
+                    continue
+                failures += 1
                 delays = READ_DELAYS_SECONDS if position.num_yielded else OPEN_DELAYS_SECONDS
                 if not _is_transient(error) or failures > len(delays):
                     raise DataError(_format_error(name, position.num_yielded, error)) from error
@@ -201,6 +214,20 @@ def _is_transient(error: Exception) -> bool:
     return next(cls for cls in classes if cls.__module__ == "builtins") in (Exception, EOFError)
 
 
+def _read_rate_limit(error: Exception) -> int | None:
+    """Return the seconds to wait if an HTTP 429 caused the error, from `RateLimit: "api";r=0;t=24` or `Retry-After`."""
+    for response in (getattr(cause, "response", None) for cause in _list_causes(error)):
+        if response is not None and getattr(response, "status_code", None) == 429:
+            stated = re.search(r"\br=0; *t=(\d+)", response.headers.get("RateLimit", ""))
+            stated = stated or re.fullmatch(r"(\d+)", response.headers.get("Retry-After", ""))
+            return min(int(stated[1]) + 1, RATE_LIMIT_SECONDS) if stated else RATE_LIMIT_SECONDS // MAX_RATE_LIMIT_WAITS
+    return None
+
+
+def _list_causes(error: BaseException | None) -> list[BaseException]:
+    return [] if error is None else [error, *_list_causes(error.__cause__ or error.__context__)]
+
+
 def _format_error(name: str, num_rows: int, error: Exception) -> str:
     cause = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
     if isinstance(error, OSError) and error.errno in UNWRITABLE_ERRNOS:
@@ -220,11 +247,9 @@ def _format_error(name: str, num_rows: int, error: Exception) -> str:
     )
 
 
-def _find_connection_failure(error: BaseException | None) -> str:
+def _find_connection_failure(error: Exception) -> str:
     """Extract the reason for a failed connection, such as `[Errno 111] Connection refused`, from the error chain."""
-    chain = ""
-    while error is not None:
-        chain, error = f"{chain}{type(error).__name__}: {error}\n", error.__cause__ or error.__context__
+    chain = "".join(f"{type(cause).__name__}: {cause}\n" for cause in _list_causes(error))
     if "OfflineMode" in chain:
         return "HF_HUB_OFFLINE is set"
     match = re.search(r"\[(Errno|SSL).{,80}|(Client|Server) [Ee]rror.{,60}", chain)
@@ -235,11 +260,11 @@ def fetch_latest_commit(dataset: str) -> str:
     """Fetch the latest commit of a dataset. Raises DataError if the Hub is unreachable or has no such dataset."""
     if dataset.startswith(("/", ".", "~")):  # a path, not a Hub name
         raise DataError(f"data.dataset={dataset}: no such folder")
-    try:
-        with _use_client("huggingface_hub") as huggingface_hub:
-            return str(huggingface_hub.HfApi().dataset_info(dataset).sha)
-    except Exception as error:  # the exception types vary between client releases
-        raise DataError(_format_error(f"data.dataset={dataset}", 0, error)) from error
+    from huggingface_hub import HfApi
+
+    # A one-row stream, to reuse the retries and error messages.
+    (row,) = stream_rows(lambda: [{"sha": HfApi().dataset_info(dataset).sha}], f"data.dataset={dataset}", time.sleep)
+    return str(row["sha"])
 
 
 def download_tokenizer(repository: str, revision: str | None) -> tuple[bytes, str]:

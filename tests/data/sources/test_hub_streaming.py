@@ -5,9 +5,12 @@ from __future__ import annotations
 import errno
 import io
 import itertools
+import json
 import logging
 import os
+import threading
 from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -246,3 +249,34 @@ def test_retry_settings_and_log_filters_are_restored(monkeypatch: pytest.MonkeyP
     with pytest.raises(DataError):
         list(hub_streaming.stream_rows(rows_that_break({1: [ValueError()]}), "name", pytest.fail))
     assert state() == (7, 8, 0)
+
+
+@pytest.mark.parametrize(
+    ("headers", "seconds"),
+    [({"RateLimit": '"api";r=0;t=24'}, 25), ({"Retry-After": "7"}, 8), ({"Retry-After": "86400"}, 300), ({}, 75)],
+)
+def test_rate_limit_is_waited_out_a_bounded_number_of_times(
+    monkeypatch: pytest.MonkeyPatch, headers: dict[str, str], seconds: int
+) -> None:
+    statuses, waits = [200, 429, 429], list[float]()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(statuses.pop() if statuses else 429)
+            for header in headers.items():
+                self.send_header(*header)
+            self.end_headers()
+            self.wfile.write(json.dumps({"id": "org/corpus", "sha": REVISION}).encode())
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        endpoint = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(huggingface_hub.constants, "ENDPOINT", endpoint)
+        monkeypatch.setattr(hub_streaming, "time", SimpleNamespace(sleep=waits.append))
+        assert hub_streaming.fetch_latest_commit("org/corpus") == REVISION and waits == [seconds] * 2
+        with pytest.raises(DataError, match="HF_TOKEN"):
+            hub_streaming.fetch_latest_commit("org/corpus")
+        server.shutdown()
+    assert waits == [seconds] * (2 + hub_streaming.MAX_RATE_LIMIT_WAITS)
