@@ -60,7 +60,6 @@ from llama_c4.log import get_logger
 logger = get_logger(__name__)
 
 _COMPARED_TOKENS = 1 << 15
-_HINT_START = re.compile(r";|\.(?= [A-Z]|$)")
 _SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 
 
@@ -236,8 +235,7 @@ def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
     except DataError as error:
         problems.append(str(error))
     origin_note = f" (prepared from {original})" if (original := _read_original_location(cache, "files")) else ""
-    without_hints = (_HINT_START.split(problem)[0] for problem in problems)
-    return [f"{problem}. Training uses {cache.path} unchanged{origin_note}." for problem in without_hints]
+    return [f"{problem.rstrip('.')}. Training uses {cache.path} unchanged{origin_note}." for problem in problems]
 
 
 def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:

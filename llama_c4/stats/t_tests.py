@@ -162,7 +162,7 @@ def _paired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Differ
 def _unpaired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Difference | None:
     small, large = sorted((a, b), key=len)
     small_var, large_var = sample_variance(small.values()), sample_variance(large.values())
-    max_df = small_var.df + large_var.df
+    max_df, sample = small_var.df + large_var.df, small_var
     if seed_variance is not None:
         small_var, large_var = seed_variance.variance(small.values()), seed_variance.variance(large.values())
         max_df = max(max_df, min(max_df + PRIOR_DF, seed_variance.spread_freedom))  # both sides share one prior
@@ -178,10 +178,10 @@ def _unpaired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Diff
     if not (total := small_mean_var + large_mean_var):
         return None
     df = large_var.df
-    if "Welch" in test:
+    if len(small) > 1 if seed_variance is None else seed_variance.is_moderated:  # the two variances are separate
         df = min(max_df, total**2 / (small_mean_var**2 / small_var.df + large_mean_var**2 / large_var.df))
     mean, sd = fmean(b.values()) - fmean(a.values()), math.sqrt(small_var.value + large_var.value)
-    return Difference(mean, math.sqrt(total), df, 0, sd, test != "Welch's t-test", test)
+    return Difference(mean, math.sqrt(total), df, 0, sd, small_var is not sample, test)
 
 
 def _name_common_sd_test(common: Variance) -> str:

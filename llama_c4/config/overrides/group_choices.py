@@ -75,9 +75,9 @@ def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> 
         if not (similar := get_close_matches(resolve_alias(group), group_choices(), n=1)):
             yield f"`{text}`: unknown config group {group}. Available: {', '.join(group_choices())}."
             continue
-        fix = _suggest_entry(similar[0], choice, file_group, folders, "- {}")
-        if fix != f"write `- {text}`" or isinstance(entry, str):
-            yield f"`{text}` in the defaults: {fix}"
+        error, correct = _explain_entry(similar[0], choice, file_group, folders)
+        if error or correct != text or isinstance(entry, str):
+            yield f"`{text}` in the defaults: {error or f'write `- {correct}`'}"
 
 
 def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Path]) -> Iterator[str]:
@@ -85,20 +85,20 @@ def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Pa
     for key, value in tree.items():
         value = "off" if value is False else value
         if key in group_choices() and isinstance(value, str) and "${" not in value:
-            fix = _suggest_entry(key, value, file_group, folders, "defaults: [{}]")
-            yield f"`{key}: {value}` is a choice, not a setting: {fix}"
+            error, entry = _explain_entry(key, value, file_group, folders)
+            yield f"`{key}: {value}` is a choice, not a setting: {error or f'write `defaults: [{entry}]`'}"
         elif key == "logger" and value is None:
             yield "`logger: null`: to turn the loggers off, write `defaults: [override /logger: none]`"
         elif key in get_sections() and not isinstance(value, dict) and "${" not in str(value):
             yield f"`{key}: {format_value(value)}`: {key} is a section. Write `{key}.KEY: VALUE`, or remove it."
 
 
-def _suggest_entry(group: str, choice: str, file_group: str, folders: Sequence[Path], template: str) -> str:
-    if error := explain_choice(Override(choice, group, choice), folders):
-        return error
-    if group in ("sweep", CONTROL_GROUP) and group != file_group:
-        return f"a file cannot select this group. Pass {group}={choice} on the command line."
-    return f"write `{template.format(choice if group == file_group else f'override /{group}: {choice}')}`"
+def _explain_entry(group: str, choice: str, file_group: str, folders: Sequence[Path]) -> tuple[str | None, str]:
+    """Return the reason why a file cannot select a choice, if any, and the defaults entry that selects it."""
+    error = explain_choice(Override(choice, group, choice), folders)
+    if not error and group in ("sweep", CONTROL_GROUP) and group != file_group:
+        error = f"a file cannot select this group. Pass {group}={choice} on the command line."
+    return error, choice if group == file_group else f"override /{group}: {choice}"
 
 
 def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator
+from dataclasses import is_dataclass
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import get_args
+from typing import Any, cast, get_args
 
 from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
@@ -72,18 +74,32 @@ def check_rules(
     Args:
         config: A configuration that satisfies the schema.
         overridden: Keys given on the command line, which determine the suggested fix.
-        invalid_keys: Keys whose invalid values were replaced by defaults. Messages that mention them are dropped.
+        invalid_keys: Keys whose invalid values were replaced by defaults. A rule that reads one stops reporting.
     """
-    messages = [*check_exactly_one(config, overridden), *(message for rule in RULES for message in rule(config))]
-    messages += check_embedding_ratio(config, overridden)
-    return [message for message in messages if not _find_keys(message) & set(invalid_keys)]
+    first, last = (partial(rule, overridden=overridden) for rule in (check_exactly_one, check_embedding_ratio))
+    messages = []
+    for rule in (first, *RULES, last):
+        read_keys = set[str]()
+        for message in rule(cast("RunConfig", _ReadRecorder(config, "", read_keys)) if invalid_keys else config):
+            # A key also stands for the keys below it.
+            if not any(f"{a}.".startswith(f"{b}.") or b.startswith(f"{a}.") for a in read_keys for b in invalid_keys):
+                messages.append(message)
+    return messages
 
 
-def _find_keys(message: str) -> set[str]:
-    """Find the keys that a message mentions. A group choice such as `topology=` counts as `topology.name`."""
-    return {
-        name if "." in name else f"{name}.name" for name in re.findall(r"[a-z_]+(?:\.\w+)+|\b[a-z_]+(?==)", message)
-    }
+class _ReadRecorder:
+    """A view of a config section that records the dotted keys that are read. `isinstance` reads the key `name`."""
+
+    def __init__(self, section: object, prefix: str, read_keys: set[str]) -> None:
+        self._state = section, prefix, read_keys
+
+    def __getattribute__(self, name: str) -> Any:
+        section, prefix, read_keys = object.__getattribute__(self, "_state")
+        if is_dataclass(value := getattr(section, name)) and name != "__class__":
+            return _ReadRecorder(value, f"{prefix}{name}.", read_keys)
+        names = {"__class__": ["name"], "__dict__": vars(section), "class_path": [name, "_target_"]}.get(name, [name])
+        read_keys.update(prefix + field for field in names)
+        return value
 
 
 def check_dependent_keys(config: RunConfig) -> Iterator[str]:

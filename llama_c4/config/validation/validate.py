@@ -112,8 +112,8 @@ class TreeValidator:
         fallback: The tree without the overrides.
         is_saved: Whether the tree is a run's saved configuration, possibly from an older version.
         errors: The error messages so far.
-        invalid_keys: Keys that already have an error and hold a fallback value. Rule violations that mention them are
-            not reported.
+        invalid_keys: Keys that already have an error and hold a fallback value. Violations of rules that read them
+            are not reported.
     """
 
     tree: Tree

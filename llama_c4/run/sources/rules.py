@@ -68,9 +68,10 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
         )
     if differences := _compare_architectures(config.model, parent.model):
         hint = "Remove the settings that select this model; the source provides them."
-        if differences == ["model.tie_embeddings: true → false"]:
+        if list(differences) == ["model.tie_embeddings"] and not cast("LlamaConfig", config.model).tie_embeddings:
             hint += " recipe=modern unties the head; optim=muon_modern lr_schedule=linear_modern keeps it tied."
-        raise ConfigError(f"{subject}: the architecture differs (source → run): {', '.join(differences)}. {hint}")
+        listed = ", ".join(differences.values())
+        raise ConfigError(f"{subject}: the architecture differs (source → run): {listed}. {hint}")
     if origin.kind == "init":
         return
     if conflicts := list(_list_branch_conflicts(config, parent)):
@@ -82,12 +83,12 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
     find_branch_update(build_plan_without_schedule_checks(config), origin)
 
 
-def _compare_architectures(model: ModelConfig, source: ModelConfig) -> list[str]:
-    """List the differences that change a tensor. A custom model's tensors are checked when they are loaded."""
+def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str, str]:
+    """Describe the differences that change a tensor, by key. A custom model's tensors are checked on loading."""
     if isinstance(model, CustomModelConfig) or isinstance(source, CustomModelConfig):
-        return []
+        return {}
     if model.name != source.name:
-        return [f"model.name: {source.name} → {model.name}"]
+        return diff_settings({"model.name": source.name}, {"model.name": model.name})
 
     def describe(model: ModelConfig) -> dict[str, Any]:
         values = dataclasses.asdict(cast("Any", model))
@@ -96,7 +97,7 @@ def _compare_architectures(model: ModelConfig, source: ModelConfig) -> list[str]
             values["head_dim"] = model.head_dim or model.hidden_size // model.num_heads
         return {f"model.{name}": value for name, value in values.items() if name not in _FREE_MODEL_FIELDS}
 
-    return list(diff_settings(describe(source), describe(model)).values())
+    return diff_settings(describe(source), describe(model))
 
 
 def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str]:
@@ -109,9 +110,10 @@ def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str
         old, new = (build_plan_without_schedule_checks(run).total_targets for run in (parent, config))
         if old != new:
             yield f"the budget: {old} → {new} targets (the data order of loader=v1 depends on it)"
+    recipes = [select_settings(run, "recipe") for run in (parent, config)]
     for key, change in list_changes(config, parent).items():
         reason = next((reason for pattern, reason in fixed.items() if fnmatchcase(key, pattern)), None)
-        if reason and not change.endswith(("absent → null", "null → absent")):
+        if reason and any(recipe.get(key) is not None for recipe in recipes):  # an absent key equals null
             yield f"{change} ({reason})"
 
 

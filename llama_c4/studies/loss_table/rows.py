@@ -28,6 +28,7 @@ _SUMMARY_ROW_PATTERN = re.compile(
     r"(grand |sub)?totals?|sum|summary|overall|all|mean|average|avg|median|std|stdev|std dev|sd|sem|"
     r"standard deviation|variance|min|max|minimum|maximum|count"
 )
+_FAILED, _NOT_POSITIVE = "failed run", "loss <= 0, treated as a failed run"
 _MAX_LISTED = 10
 _SUFFIXES = {"k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 
@@ -87,7 +88,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
         f"skipped {format_count(len(group), 'row')} ({reason}): {list_rows(group, columns)}"
         for reason, group in skipped.items()
     ]
-    if failed := sum(len(group) for reason, group in skipped.items() if reason.endswith("failed run")):
+    if failed := sum(len(skipped[reason]) for reason in (_FAILED, _NOT_POSITIVE)):
         warnings.append(
             f"{failed} of {failed + len(runs)} runs failed; results cover finished runs only and favor unstable "
             "recipes. Write nan as the loss of a run that diverged"
@@ -130,7 +131,7 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
     if "diverged" in statuses or _NOT_FINITE.fullmatch(text):
         return math.nan
     if "failed" in statuses:
-        return "failed run"
+        return _FAILED
     if not text and columns.header[columns.loss] == "final loss":
         cells = dict(zip(columns.header, row.cells, strict=True))
         if cells.get("evaluated update") == cells.get("update"):
@@ -146,7 +147,7 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
         )
     if math.isinf(loss):
         return math.nan
-    return loss if loss > 0 else "loss <= 0, treated as a failed run"
+    return loss if loss > 0 else _NOT_POSITIVE
 
 
 def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -324,3 +326,24 @@ def test_auto_settings_are_compatible_with_determinism() -> None:
 )
 def test_tokenizer_paths_are_distinguished_from_hub_names(name: str, local: bool) -> None:
     assert is_local_tokenizer(name) is local
+
+
+def test_a_violation_is_dropped_only_if_its_rule_has_read_an_invalid_key() -> None:
+    config = compose_config([])
+    config = replace(config, training=replace(config.training, batch_tokens=1000))
+    assert len(check_rules(config)) == len(check_rules(config, invalid_keys={"optim.lr", "model.num_heads"})) == 1
+    for key in ("model.context_length", "model", "topology.name"):  # the message does not mention the topology
+        assert check_rules(config, invalid_keys={key}) == []
+
+
+@pytest.mark.slow
+def test_recording_the_keys_changes_no_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+    def compare(config: RunConfig, *, overridden: Collection[str], **_: object) -> list[str]:
+        messages = check_rules(config, overridden=overridden)
+        assert check_rules(config, overridden=overridden, invalid_keys={"unknown.key"}) == messages
+        return messages
+
+    monkeypatch.setattr(validate, "check_rules", compare)
+    for overrides, _ in VIOLATIONS:
+        with pytest.raises(ConfigError):
+            compose_config(overrides)
