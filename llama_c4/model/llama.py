@@ -33,6 +33,8 @@ from llama_c4.runtime.seeding import make_generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
 """Projections that write to the residual stream. By default, their initial std is divided by sqrt(2 · num_layers)."""
+MAX_ROPE_POSITIONS = 2**17
+"""Most positions in a stored RoPE table. The limit of a Hugging Face model can be far beyond any length in use."""
 
 
 class RMSNorm(nn.Module):
@@ -54,7 +56,7 @@ class RotaryTable(nn.Module):
 
     At position m, feature pair i is rotated by m · theta^(-2i/K), unless `scaling` lowers that frequency. The table is
     float32, or float64 in a float64 model. It is recomputed when the model is moved or cast, so that it never loses
-    precision, and is not in the state dict.
+    precision, and is not in the state dict. For a sequence beyond `MAX_ROPE_POSITIONS`, it is computed in each call.
     """
 
     table: Tensor
@@ -62,24 +64,24 @@ class RotaryTable(nn.Module):
     def __init__(self, length: int, head_size: int, theta: float, scaling: RopeScalingConfig | None = None) -> None:
         super().__init__()
         self.length, self.head_size, self.theta, self.scaling = length, head_size, theta, scaling
-        self.register_buffer("table", self._compute(torch.empty(0)), persistent=False)
+        self.register_buffer("table", self._compute(torch.empty(0), min(length, MAX_ROPE_POSITIONS)), persistent=False)
 
     def forward(self, length: int) -> Tensor:
         """Return (cos, sin) for the first `length` positions, [length, K/2, 2]."""
         if length > self.length:
             raise ValueError(f"{length} tokens exceed the model's context length of {self.length}")
-        return self.table[:length]
+        return self.table[:length] if length <= len(self.table) else self._compute(self.table, length)
 
-    def _compute(self, like: Tensor) -> Tensor:
+    def _compute(self, like: Tensor, length: int) -> Tensor:
         dtype = torch.promote_types(like.dtype, torch.float32)
         exponents = torch.arange(0, self.head_size, 2, dtype=dtype, device="cpu") / self.head_size
         frequencies = scale_frequencies(1.0 / self.theta**exponents, self.scaling)
-        angles = torch.outer(torch.arange(self.length, dtype=dtype, device="cpu"), frequencies)
+        angles = torch.outer(torch.arange(length, dtype=dtype, device="cpu"), frequencies)
         return torch.stack((angles.cos(), angles.sin()), dim=-1).to(like.device)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> RotaryTable:
         # Module.to, .half, .cuda, .to_empty etc. all call _apply. An empty tensor reveals the new device and dtype.
-        self.table = self._compute(fn(self.table.new_empty(0)))
+        self.table = self._compute(fn(self.table.new_empty(0)), len(self.table))
         return self
 
 

@@ -113,6 +113,13 @@ def test_to_empty_materializes_a_meta_table() -> None:
     assert torch.equal(table.to_empty(device="cpu").table, compute_rope_table(T, K, 100.0, dtype=torch.float32))
 
 
+def test_positions_beyond_the_stored_table_are_computed_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = RotaryTable(100, K, 100.0)
+    monkeypatch.setattr(llama, "MAX_ROPE_POSITIONS", 10)
+    short = RotaryTable(100, K, 100.0).double().float()
+    assert len(short.table) == 10 and all(torch.equal(short(length), whole(length)) for length in (7, 11, 100))
+
+
 def test_table_is_not_in_the_state_dict() -> None:
     assert not [name for name in tiny_llama().state_dict() if "rotary" in name or "table" in name]
 
