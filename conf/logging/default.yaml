@@ -7,3 +7,4 @@ wandb: # WANDB_* variables fill in auto, null and [] when the run starts
   entity: null
   group: null
   tags: []
+  system_metrics: true

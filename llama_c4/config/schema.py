@@ -1181,6 +1181,8 @@ class WandbConfig:
     """W&B run group. null uses WANDB_RUN_GROUP."""
     tags: tuple[str, ...] = observation()
     """W&B tags. An empty list uses WANDB_TAGS."""
+    system_metrics: bool = observation(before=True, default=True)  # custom logging files may omit it
+    """Let W&B record system metrics, such as the utilization and memory of the GPUs and CPUs."""
 
 
 @frozen

@@ -77,7 +77,13 @@ def open_sinks(
     is_new = stored_run is None or stored_run.address != wandb_run.address
     save_run(folder.path, wandb_run)
     config_dict = dataclasses.asdict(cast("Any", config))
-    return [
-        *sinks,
-        WandbSink(folder.path, wandb_run, config=config_dict, count_records=written, message=log, is_new=is_new),
-    ]
+    sink = WandbSink(
+        folder.path,
+        wandb_run,
+        config=config_dict,
+        count_records=written,
+        message=log,
+        is_new=is_new,
+        system_metrics=settings.system_metrics,
+    )
+    return [*sinks, sink]

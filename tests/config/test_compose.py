@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import shutil
 import warnings
-from operator import attrgetter
+from functools import reduce
+from operator import attrgetter, getitem
 from pathlib import Path
 
 import hydra
@@ -392,7 +393,7 @@ def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str,
     config = compose_config(["experiment=demo", f"lr_schedule={schedule}", "evaluation.samples=0"])
     tree = yaml.safe_load(to_yaml(config))
     for group, _, name in (key.rpartition(".") for key in get_legacy_defaults()):
-        (tree[group] if group else tree).pop(name, None)
+        reduce(getitem, filter(None, group.split(".")), tree).pop(name, None)
     tree = {group: branch for group, branch in tree.items() if branch}
     assert "trainer" not in tree
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(tree))

@@ -3,9 +3,10 @@
 If wandb ran in the training process, it would patch stdout, raise from `log` once its service dies, block for minutes
 on an unresponsive network, and delay interpreter exit.
 
-Stdin receives JSON lines: the run's arguments, then records {"step": …, "values": {…}} or {"summary": {…}}, then
-{"exit_code": …}. If stdin closes without an exit code, the run was killed. Stdout receives one JSON line,
-{"done": true} or {"failed": "reason"}. This module does not import llama_c4, so it starts quickly.
+Stdin receives JSON lines: the run's arguments, then records {"step": …, "values": {…}}, {"summary": {…}} or
+{"history": …} (see `read_missing_records`), then {"exit_code": …}. If stdin closes without an exit code, the run was
+killed. Stdout receives an empty line once the W&B run has started, and at the end one JSON line, {"done": true} or
+{"failed": "reason"}. This module does not import llama_c4, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ import shutil
 import sys
 import tempfile
 import threading
-from collections.abc import Mapping
-from typing import Any, NoReturn
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import dropwhile
+from typing import Any, NoReturn, TextIO
 
-INIT_SECONDS = 20
-"""Timeout of `wandb.init`."""
+INIT_SECONDS = 90
+"""Timeout of `wandb.init` for an upload. A training run warns after this time, and keeps trying."""
+LIVE_INIT_SECONDS = 30 * 86_400
 SHUTDOWN_SECONDS = 60
 """Maximum time by which this process outlives the run."""
 KILLED_EXIT_CODE = 1
@@ -30,7 +34,7 @@ PRIVATE_SETTINGS = {
     # With the default, killing the entire job loses up to 15 seconds of records.
     "x_transaction_log_flush_interval": 1,
     "x_disable_meta": True,
-    "x_disable_stats": True,
+    "x_graphql_retry_max": 1_000_000,  # the timeouts end the retries; errors such as HTTP 403 are not retried
 }
 """Private wandb settings. They change between releases, so each is applied only if the installed wandb has it."""
 PER_LAYER_METRIC = re.compile(r"consensus/.+/|dynamics/.+/.+/")
@@ -38,13 +42,13 @@ PER_LAYER_METRIC = re.compile(r"consensus/.+/|dynamics/.+/.+/")
 
 
 def start_run(arguments: Mapping[str, Any]) -> Any:
-    """Start or resume a W&B run, given the arguments of `wandb.init` and optionally `sweep_id` and `keeps_state`."""
+    """Start or resume a W&B run, given the arguments of `wandb.init`, `sweep_id` and optionally further `settings`."""
     import wandb
 
-    supported = wandb.Settings.model_fields
-    private = PRIVATE_SETTINGS | ({"x_update_finish_state": False} if arguments.get("keeps_state") else {})
+    settings = {"init_timeout": INIT_SECONDS, "x_disable_stats": True} | PRIVATE_SETTINGS
+    settings |= arguments.get("settings", {})
     run = wandb.init(
-        **{name: value for name, value in arguments.items() if name not in ("sweep_id", "keeps_state")},
+        **{name: value for name, value in arguments.items() if name not in ("sweep_id", "settings")},
         resume="allow",
         allow_val_change=True,
         save_code=False,
@@ -52,18 +56,29 @@ def start_run(arguments: Mapping[str, Any]) -> Any:
             sweep_id=arguments.get("sweep_id"),
             console="off",
             silent=True,
-            init_timeout=INIT_SECONDS,
             disable_git=True,
-            **{name: value for name, value in private.items() if name in supported},
+            **{name: value for name, value in settings.items() if name in wandb.Settings.model_fields},
         ),
     )
     run.define_metric("global_step", hidden=True)
     return run
 
 
-def serve(lines: queue.Queue[str | None]) -> None:
+def read_missing_records(run: Any, descriptor: int, *, is_new: bool) -> Iterator[dict[str, Any]]:
+    """Yield the records of earlier attempts that follow the server's last step, from a file of JSON lines.
+
+    An offline run has no server to ask. Unless it `is_new`, its earlier attempts have their own folders.
+    """
+    with open(descriptor, encoding="utf-8") as file:
+        if is_new or not run.offline:
+            yield from dropwhile(lambda item: (item["step"] or 0) < run.starting_step, map(json.loads, file))
+
+
+def serve(lines: queue.Queue[str | None], result_pipe: TextIO) -> None:
     """Log every line to one run until the input ends."""
     run = start_run(json.loads(lines.get() or ""))
+    with suppress(BrokenPipeError):  # the training run has already ended
+        os.write(result_pipe.fileno(), b"\n")
     defined_metrics = {"global_step"}
     exit_code = KILLED_EXIT_CODE
     while (line := lines.get()) is not None:
@@ -73,10 +88,11 @@ def serve(lines: queue.Queue[str | None]) -> None:
         elif "summary" in item:
             run.summary.update(item["summary"])
         else:
-            for name in item["values"].keys() - defined_metrics:
-                run.define_metric(name, step_metric="global_step", hidden=bool(PER_LAYER_METRIC.match(name)))
-                defined_metrics.add(name)
-            run.log(item["values"], step=item["step"], commit=True)
+            for record in read_missing_records(run, **item["history"]) if "history" in item else [item]:
+                for name in record["values"].keys() - defined_metrics:
+                    run.define_metric(name, step_metric="global_step", hidden=bool(PER_LAYER_METRIC.match(name)))
+                    defined_metrics.add(name)
+                run.log(record["values"], step=record["step"], commit=True)
     run.finish(exit_code=exit_code)
 
 
@@ -107,7 +123,7 @@ def main() -> None:
     threading.Thread(target=drain, args=(lines, temporary_dir), daemon=True).start()
     outcome: dict[str, Any] = {"done": True}
     try:
-        serve(lines)
+        serve(lines, result_pipe)
     except ImportError:
         outcome = {"failed": "wandb is not installed (pip install 'llama-c4[wandb]')"}
     # wandb raises many unrelated exception types (its own, socket, JSON), and none may affect the run.

@@ -1,8 +1,8 @@
 """Log records to Weights & Biases through a subprocess (`process.py`).
 
 A missing, slow, unreachable or killed W&B must not affect training. The run writes to a non-blocking pipe, and the
-first error disables the sink with one warning. `metrics.jsonl` has every record, and `rebuild_wandb` uploads it as a
-complete W&B run.
+subprocess queues the records for as long as the server is unavailable. Any other error disables the sink with one
+warning. `metrics.jsonl` has every record, and `rebuild_wandb` uploads it as a complete W&B run.
 
 Each resume of a run starts a new attempt, and all attempts share one W&B id. W&B drops records at steps that it has
 already passed. Each record therefore has a unique, increasing step, and a record that is recomputed after a resume gets
@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import os
 import select
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -58,6 +60,7 @@ class WandbSink:
         count_records: Callable[[], int],
         message: Callable[[str], None],
         is_new: bool = False,
+        system_metrics: bool = True,
         close_seconds: float = CLOSE_SECONDS,
     ) -> None:
         """Start the subprocess, which initializes the W&B run while training starts.
@@ -69,6 +72,7 @@ class WandbSink:
             count_records: Returns the run's record count over all attempts, including the record being sent.
             message: Called once with a warning if W&B fails.
             is_new: True if no earlier attempt has logged to this W&B run.
+            system_metrics: Let W&B sample the utilization of the machine and of this process.
             close_seconds: Time that `close` waits for W&B to flush.
         """
         self._run_dir = run_dir
@@ -78,22 +82,36 @@ class WandbSink:
         self._message = message
         self._close_seconds = close_seconds
         self._pipe: WandbPipe | None = None
+        self._warning_time = time.monotonic() + wandb_process.INIT_SECONDS
+        settings = {
+            "init_timeout": wandb_process.LIVE_INIT_SECONDS,
+            "x_disable_stats": not system_metrics,
+            "x_stats_pid": os.getpid(),
+        }
         try:
-            self._pipe = WandbPipe(build_init_arguments(run_dir, run, config))
+            self._pipe = WandbPipe(build_init_arguments(run_dir, run, config) | {"settings": settings})
         except OSError as error:
             self._disable(f"its process cannot be started ({error.strerror})")
 
     def backfill(self) -> None:
-        """Send the records of earlier attempts if this W&B run is new, as when W&B is first enabled on resume."""
-        if self._pipe is not None and self._is_new:
-            for number, record in enumerate(read_history(self._run_dir), start=1):
-                self._pipe.put(build_log_item(record, number))
+        """Send the records of earlier attempts that W&B lacks, as after an outage or when it is enabled on resume."""
+        try:
+            if self._pipe is not None:
+                self._pipe.put_history(read_history(self._run_dir), is_new=self._is_new)
+        except (CheckpointError, OSError) as error:
+            self._message(f"warning: W&B does not receive the records from before this resume: {error}")
 
     def write(self, record: Record) -> None:
         """Send a record, or drop it if W&B has failed."""
         if self._pipe is not None:
             self._pipe.put(build_log_item(record, self._count_records()))
             self._check_process()
+        if self._pipe is not None and not self._pipe.has_started and time.monotonic() > self._warning_time:
+            self._warning_time = math.inf
+            self._message(
+                f"warning: W&B has not responded for {wandb_process.INIT_SECONDS} seconds. Records are queued until it "
+                "does. On a machine without a network, use logging.wandb.mode=offline."
+            )
 
     def close(self, exit_code: int) -> None:
         """Send the exit code and wait briefly for W&B to finish. Idempotent."""
@@ -136,6 +154,7 @@ class WandbPipe:
         self.result: dict[str, Any] | None = None
         # -P: keeps the script's folder off sys.path, where our modules could shadow wandb's imports.
         command = [sys.executable, "-P", wandb_process.__file__]
+        self._history = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the subprocess's input
         # A separate session, so that Ctrl-C and job signals reach only the run, which then closes this pipe.
         self._process = subprocess.Popen(
             command,
@@ -143,6 +162,7 @@ class WandbPipe:
             stdout=subprocess.PIPE,
             bufsize=0,
             start_new_session=True,
+            pass_fds=[self._history.fileno()],
             env=build_process_environment(),
         )
         assert self._process.stdin is not None and self._process.stdout is not None
@@ -160,6 +180,19 @@ class WandbPipe:
         self._flush()
         if len(self._pending) > _MAX_PENDING_BYTES:
             self._pipe_error = "it stopped accepting records"
+
+    def put_history(self, records: Sequence[Record], *, is_new: bool) -> None:
+        """Pass a run's first records in a file, so that they do not delay later ones in the pipe. Call at most once."""
+        with self._history as file:
+            for number, record in enumerate(records, start=1):
+                file.write(json.dumps(build_log_item(record, number)).encode() + b"\n")
+            file.seek(0)  # the subprocess shares this offset
+            self.put({"history": {"descriptor": file.fileno(), "is_new": is_new}})
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the last poll found that the W&B run has started."""
+        return self._received.startswith(b"\n")
 
     def _flush(self) -> None:
         try:
@@ -185,7 +218,7 @@ class WandbPipe:
             self._received += os.read(self._output.fileno(), _READ_BYTES)
         except BlockingIOError:
             return
-        if self._received.endswith(b"\n"):
+        if self._received.endswith(b"}\n"):
             self.result = json.loads(self._received)
 
     def finish(self, seconds: float) -> None:
@@ -195,6 +228,7 @@ class WandbPipe:
             select.select([], [self._input], [], 0.1)
             self._flush()
         self._input.close()
+        self._history.close()
         while self.result is None and self.poll_error() is None and time.monotonic() < deadline:
             select.select([self._output], [], [], 0.1)
         if self.result is not None:
@@ -203,8 +237,8 @@ class WandbPipe:
 
     def abandon(self) -> None:
         """Close the pipes without waiting. The subprocess exits within a minute."""
-        self._input.close()
-        self._output.close()
+        for file in (self._input, self._output, self._history):
+            file.close()
         self._process.poll()
 
 
@@ -264,7 +298,7 @@ def upload_records(
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
         raise TrainingError(f"{run_dir} is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
     arguments = build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir))))
-    pipe = WandbPipe(arguments | ({"keeps_state": True} if summary and not records else {}))
+    pipe = WandbPipe(arguments | ({"settings": {"x_update_finish_state": False}} if summary and not records else {}))
     for number, record in enumerate(records, start=1):
         pipe.put(build_log_item(record, number))
     if summary:

@@ -112,3 +112,26 @@ def test_training_survives_a_killed_wandb_process(micro_cache: Path, tmp_path: P
     assert run_training(compose_config(build_overrides(micro_cache, tmp_path / "without"))) == 0
     assert records(tmp_path / "with" / "micro") == records(tmp_path / "without" / "micro")
     assert re.search(r"W&B.* process.*llama-c4 wandb-sync", (tmp_path / "with" / "micro" / "run.log").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overrides", [[], ["logging.wandb.system_metrics=false"]])
+def test_system_metrics_describe_the_training_process_unless_turned_off(
+    micro_cache: Path, tmp_path: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch, overrides: list[str]
+) -> None:
+    class WaitsForWandb(StopAt):
+        @property
+        def requested(self) -> bool:
+            wait_until(lambda: wandb_server.runs if overrides else wandb_server.system_metrics)
+            return False
+
+    monkeypatch.setitem(WandbSink.__init__.__kwdefaults__, "close_seconds", 600.0)
+    monkeypatch.setenv("WANDB_X_STATS_SAMPLING_INTERVAL", "0.1")
+    monkeypatch.setenv("WANDB_X_FILE_STREAM_TRANSMIT_INTERVAL", "0.1")
+    config = compose_config(build_overrides(micro_cache, tmp_path, "logging.wandb.mode=online", *overrides))
+    assert run_training(config, stop=WaitsForWandb(None)) == 0
+    samples = [sample for run in wandb_server.system_metrics.values() for sample in run]
+    assert bool(samples) != bool(overrides)
+    resident_mb = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+    sizes = [sample["system.proc.memory.rssMB"] for sample in samples if "system.proc.memory.rssMB" in sample]
+    assert overrides or sizes[-1] == pytest.approx(resident_mb, rel=0.4)

@@ -16,8 +16,7 @@ class WandbServer(ThreadingHTTPServer):
     """A mock server that records what clients upload.
 
     It keeps the rows, summary, settings and exit code of each run, the saved views, the sweep's YAML, and the sweep
-    points
-    that no agent has taken yet.
+    points that no agent has taken yet. It answers the next requests with the HTTP statuses in `failures`.
     """
 
     def __init__(self) -> None:
@@ -27,6 +26,8 @@ class WandbServer(ThreadingHTTPServer):
         self.views: list[dict[str, Any]] = []
         self.runs: dict[str, dict[str, Any]] = defaultdict(dict)
         self.exit_codes: dict[str, int] = {}
+        self.failures: list[int] = []
+        self.system_metrics: dict[str, list[dict[str, Any]]] = defaultdict(list)
         self.sweep = ""
         self.points: list[dict[str, Any]] = []
         self.url = f"http://127.0.0.1:{self.server_port}"
@@ -92,6 +93,8 @@ class WandbServer(ThreadingHTTPServer):
         if history := files.get("wandb-history.jsonl"):
             assert history["offset"] == len(self.rows[run])
             self.rows[run] += map(json.loads, history["content"])
+        if events := files.get("wandb-events.jsonl"):
+            self.system_metrics[run] += map(json.loads, events["content"])
         if summary := files.get("wandb-summary.json"):
             self.summaries[run] = summary["content"][-1]
 
@@ -108,6 +111,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         content, answer = self._content(), dict[str, Any]()
+        if self.path == "/graphql" and self.server.failures:
+            self._respond(answer, self.server.failures.pop())
+            return
         if self.path == "/graphql":
             request = json.loads(content)
             operation = re.match(r"\s*(?:query|mutation)\s+(\w+)", request["query"])
@@ -126,9 +132,10 @@ class _Handler(BaseHTTPRequestHandler):
     def _content(self) -> bytes:
         return self.rfile.read(int(self.headers["Content-Length"] or 0))
 
-    def _respond(self, answer: dict[str, Any]) -> None:
+    def _respond(self, answer: dict[str, Any], status: int = 200) -> None:
         body = json.dumps(answer).encode()
-        self.send_response(200)
+        self.send_response(status)
+        self.send_header("Retry-After", "0")
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -306,6 +306,49 @@ def test_failed_rebuild_raises(finished: Path, monkeypatch: pytest.MonkeyPatch) 
         rebuild_wandb(finished, mode="online")
 
 
+@pytest.mark.slow
+def test_records_wait_for_a_server_that_is_unavailable_at_the_start(
+    tmp_path: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wandb_process, "INIT_SECONDS", 0)
+    wandb_server.failures += [429] * 50  # W&B's default is 20 retries
+    run = Sink(tmp_path / "run", settings=ONLINE)
+    for update in range(1, 46):
+        run.sink.write(train(update))
+    run.sink.close(0)
+    assert [row["global_step"] for row in wandb_server.rows["abc123"]] == list(range(1, 46))
+    assert not wandb_server.failures and len(run.messages) == 1 and "queued" in run.messages[0]
+
+
+@pytest.mark.slow
+def test_denied_access_is_not_retried(tmp_path: Path, wandb_server: WandbServer) -> None:
+    wandb_server.failures += [403] * 50
+    assert "403" in Sink(tmp_path / "run", settings=ONLINE).wait_for_message() and wandb_server.failures
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("received", [0, 2])
+def test_resume_sends_the_records_after_the_last_step_of_the_server(
+    finished: Path, wandb_server: WandbServer, received: int
+) -> None:
+    for step, update in [(21, 20), (42, 40)][:received]:
+        wandb_server.rows["abc123"].append({"_step": step, "global_step": update})
+    run = Sink(finished, settings=ONLINE)
+    run.sink.backfill()
+    run.sink.write(train(80))
+    run.sink.close(0)
+    assert run.messages == [] and [row["_step"] for row in wandb_server.rows["abc123"]] == [21, 42, 63, 64, 81]
+
+
+def test_corrupt_history_does_not_stop_a_resume(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script(finished, monkeypatch, """import sys; sys.stdin.read(); print('{"done": true}')""")
+    (finished / "metrics.jsonl").write_text("x\n")
+    run = Sink(finished, settings=ONLINE)
+    run.sink.backfill()
+    run.sink.close(0)
+    assert len(run.messages) == 1 and "metrics.jsonl, line 1" in run.messages[0]
+
+
 # --- the workspace ----------------------------------------------------------------------------------------------------
 
 
