@@ -19,3 +19,4 @@ threads: null
 allocator: auto
 mkl: auto
 tuned_for: null
+ignore_hf_fields: []

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -16,6 +17,9 @@ from llama_c4.checkpoint.huggingface import check_shapes, map_to_hf_names
 from llama_c4.config.architecture import get_head_size
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import LlamaConfig
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 _FLOAT_TYPES = ("F32", "BF16", "F16", "F64")
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
@@ -26,12 +30,14 @@ class LazyWeights(Mapping[str, Tensor]):
     """A state dict with llama_c4's names, whose tensors are read from safetensors files on each access.
 
     Half-precision tensors are converted to float32. Construction verifies that the files hold exactly the model's
-    tensors. Redundant tensors (a tied head, RoPE frequencies) must agree with the model.
+    tensors. Stored RoPE frequencies must agree with the model.
 
     Args:
         files: The safetensors files.
         config: The model that the files must match.
         source: The model's name in messages.
+    Attributes:
+        config: The model that the files hold. As in transformers 5, a head that differs from the embedding is untied.
     Raises:
         CheckpointError: A file is corrupt, or a tensor is missing, unexpected, quantized or of the wrong shape.
     """
@@ -58,10 +64,13 @@ class LazyWeights(Mapping[str, Tensor]):
             elif torch.equal(self._read(_HEAD), self._read(_EMBEDDING)):
                 del shapes[_HEAD]
             else:
-                raise CheckpointError(
-                    f"{source}: config.json has tie_word_embeddings=true, but {_HEAD} differs from {_EMBEDDING}. "
-                    "Set it to false in a local copy."
+                logger.warning(
+                    f"{source}: config.json has tie_word_embeddings=true, but {_HEAD} differs from {_EMBEDDING}, so "
+                    "they are not tied. Set it to false to silence this warning."
                 )
+                config = replace(cast("Any", config), tie_embeddings=False)
+                self._stored_names = map_to_hf_names(config)
+        self.config = config
         for name in list(filter(_ROPE_BUFFER.fullmatch, shapes)):  # saved by old versions of transformers
             if not _are_rope_frequencies(self._read(name), config):
                 raise CheckpointError(f"{source}: {name} contradicts rope_theta={config.rope_theta} in config.json.")

@@ -226,11 +226,11 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
         ConfigError: The run's config.yaml has no such worker. This is checked here, before torch is imported.
     """
     from llama_c4.checkpoint.paths import check_path_exists
-    from llama_c4.config.pretrained.source import find_pretrained
+    from llama_c4.config.pretrained.source import find_model_files
     from llama_c4.run.published.import_run import resolve_weights_path
 
-    if not path.exists() and (pretrained := find_pretrained(path)) is not None:
-        return Path(pretrained.name)
+    if not path.exists() and (files := find_model_files(path)) is not None:
+        return Path(files.name)
     check_path_exists(path)
     path = resolve_weights_path(path)
     run_dir = next((p for p in (path, *path.absolute().parents[:2]) if (p / "config.yaml").is_file()), None)

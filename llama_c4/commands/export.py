@@ -8,16 +8,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from llama_c4.commands.command import WORKER_HELP, Command, add_checkpoint_argument, resolve_checkpoint
+from llama_c4.commands.command import (
+    WORKER_HELP,
+    Command,
+    add_checkpoint_argument,
+    add_overrides,
+    check_keys,
+    resolve_checkpoint,
+)
 from llama_c4.config.architecture import get_document_token, require_llama
 from llama_c4.config.errors import ConfigError, DataError, UserError
+from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.checkpoint.weights import Weights
     from llama_c4.config.pretrained.source import PretrainedModel
-    from llama_c4.config.schema import RunConfig
+    from llama_c4.config.schema import LlamaConfig, RunConfig
     from llama_c4.data.tokenization.tokenizer import Tokenizer
 
 logger = get_logger(__name__)
@@ -25,6 +33,7 @@ logger = get_logger(__name__)
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_checkpoint_argument(parser)
+    add_overrides(parser, f"{IGNORE_KEY}=[…] accepts unknown fields in the config.json of a Hugging Face model")
     parser.add_argument(
         "--to",
         type=Path,
@@ -54,10 +63,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    check_keys(args.command, args.rest, (IGNORE_KEY,))
     if args.form != "dataset":  # `form` is the value of --as
-        return _export_weights(
-            args.path, args.to, args.form, tokenizer=args.tokenizer, worker=args.worker, update=args.update
-        )
+        return _export_weights(args)
     if unused := [f"--{name}" for name in ("update", "worker") if getattr(args, name) is not None]:
         raise ConfigError(
             f"{', '.join(unused)}: has no effect with --as dataset, which exports the whole run. Remove it."
@@ -75,25 +83,8 @@ def run(args: Namespace) -> int:
     return export_run_dataset(resolve_published_run(args.path, at="all"), args.to)
 
 
-def _export_weights(
-    path: Path,
-    destination: Path,
-    file_format: str | None,
-    *,
-    tokenizer: bool | None,
-    worker: int | None,
-    update: int | None,
-) -> int:
-    """Write model.safetensors, the configuration and optionally the tokenizer, and return the exit code.
-
-    Args:
-        path: Anything that `llama_c4.load` accepts.
-        destination: The folder to create.
-        file_format: `transformers` or `safetensors`. None selects `transformers` for a Llama, else `safetensors`.
-        tokenizer: Require or omit the tokenizer. None includes it in the transformers format if it is available.
-        worker: The model replica to export from a decentralized run. None exports the replicas' mean.
-        update: Reconstruct the weights after this optimizer step from a checkpoint and the saved weight changes. None
-            exports the checkpoint's weights.
+def _export_weights(args: Namespace) -> int:
+    """Write model.safetensors, the configuration and optionally the tokenizer; see `add_arguments` for the options.
 
     Raises:
         CheckpointError: The checkpoint does not exist, the run has independent workers and none is selected, the
@@ -101,12 +92,13 @@ def _export_weights(
         ConfigError: The update is negative, or the worker does not exist.
         DataError: The tokenizer is requested, but the cache is missing or has no tokenizer.
     """
+    destination, tokenizer, worker, update = args.to, args.tokenizer, args.worker, args.update
     if update is not None and update < 0:
         hint = "0 exports the initial weights; omit --update to export the latest checkpoint."
         raise ConfigError(f"--update {update}: expected an integer >= 0. {hint}")
     from llama_c4.run.published.import_run import resolve_weights_path
 
-    path = resolve_checkpoint(resolve_weights_path(path, rebuild=update), worker)
+    path = resolve_checkpoint(resolve_weights_path(args.path, rebuild=update), worker)
     with fast_torch_import():
         from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
         from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors
@@ -124,7 +116,7 @@ def _export_weights(
     if has_only_weights(path):
         if update is not None:
             raise ConfigError(f"--update {update}: applies only to a run, but {path} has only weights. Remove it.")
-        checkpoint, config = read_model(path)
+        checkpoint, config = read_model(path, args.rest)
         run_config, position = to_yaml(config), "weights only"
     else:
         if update is None:
@@ -140,12 +132,13 @@ def _export_weights(
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     weights = checkpoint.select(worker)
-    file_format = file_format or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
+    file_format = args.form or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
     if isinstance(checkpoint, PretrainedWeights) and checkpoint.is_foreign:
         if file_format == "safetensors":
             raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
-        files = _read_foreign_files(checkpoint.pretrained, tokenizer=tokenizer)
-        export_hugging_face(dict(weights), require_llama(config.model, file_format), destination, files=files)
+        model = require_llama(config.model, file_format)
+        files = _read_foreign_files(checkpoint.pretrained, model, tokenizer=tokenizer)
+        export_hugging_face(dict(weights), model, destination, files=files)
     elif file_format == "safetensors":
         files = {CONFIG_FILE: run_config.encode()}
         files |= serialize_tokenizer(find_tokenizer(config, checkpoint)) if tokenizer else {}
@@ -183,12 +176,12 @@ def _export_weights(
     worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if checkpoint.workers else ""
     logger.info(f"wrote {destination}: the weights of {checkpoint.path} ({position}{worker_label})")
     if update is not None and rebuilt.num_applied:
+        excluded = f", excluding {', '.join(rebuilt.untracked)} (no stored updates; these keep the checkpoint's values)"
         logger.info(
             f"reconstructed the weights after update {update} from that checkpoint and {rebuilt.num_applied} stored "
             f"updates; relative error at most {rebuilt.relative_error:.1e} of the weight norm"
+            + (excluded if rebuilt.untracked else "")
         )
-        if rebuilt.untracked:
-            logger.info(f"no stored updates for {', '.join(rebuilt.untracked)}: these keep the checkpoint's values")
     if file_format == "transformers" and get_document_token(config.model) is not None:
         logger.info(
             "The model was trained with document masking, which transformers does not apply. "
@@ -220,7 +213,7 @@ def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bo
     return tokenizer
 
 
-def _read_foreign_files(pretrained: PretrainedModel, *, tokenizer: bool | None) -> dict[str, bytes]:
+def _read_foreign_files(pretrained: PretrainedModel, model: LlamaConfig, *, tokenizer: bool | None) -> dict[str, bytes]:
     """Read the configuration and tokenizer files of a model that llama_c4 did not train, for an unchanged copy."""
     from llama_c4.checkpoint.conventions import TOKENIZER_FILES
 
@@ -228,7 +221,7 @@ def _read_foreign_files(pretrained: PretrainedModel, *, tokenizer: bool | None) 
         pretrained.find_tokenizer_file()
     names = ("generation_config.json", *(() if tokenizer is False else TOKENIZER_FILES))
     files = {name: file.read_bytes() for name in names if (file := pretrained.find_file(name, optional=True))}
-    fields = pretrained.read_json("config.json")
+    fields = pretrained.read_json("config.json") | {"tie_word_embeddings": model.tie_embeddings}
     fields |= {key: "float32" for key in ("dtype", "torch_dtype") if fields.get(key) in ("bfloat16", "float16")}
     generation = {"bos_token_id": pretrained.bos_id, "eos_token_id": pretrained.eos_ids or None}
     generated = {"config.json": fields, "generation_config.json": generation}

@@ -1165,6 +1165,8 @@ class RuntimeConfig:
     """MKL kernels for float32 matmuls on AVX-512 CPUs. By default, MKL uses its fast kernels only on Intel processors.
     avx512 patches MKL in memory to use them on any processor. auto patches MKL only to resume a run that used avx512.
     """
+    ignore_hf_fields: tuple[str, ...] = observation(before=[], default=())
+    """Unknown fields to accept in the config.json of a Hugging Face model, because they do not affect the logits."""
 
 
 @frozen

@@ -25,8 +25,8 @@ from llama_c4.checkpoint.weights import StoredWeights, Weights, load_weights
 from llama_c4.config.compose import load_config, parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.hub import parse_hub_name
-from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
@@ -263,6 +263,7 @@ def load(
     cache_dir: str | Path | None = None,
     trust_code: bool = False,
     revision: str | None = None,
+    ignore_hf_fields: Sequence[str] = (),
 ) -> LoadedRun:
     """Load a trained model on any machine, from a run or from the Hugging Face Hub.
 
@@ -278,6 +279,7 @@ def load(
             call any function. Use it only for runs that you trust. By default, the model must be an `nn.Module` class
             in your own environment, and a warning is logged if its code has changed since training.
         revision: The branch, tag or commit of a Hub model. The default is `main`.
+        ignore_hf_fields: Unknown fields to accept in a Hugging Face config.json, because they do not affect the logits.
     Raises:
         UserError: The path has nothing to load, the worker or device does not exist, or the model needs `trust_code`.
     """
@@ -288,6 +290,8 @@ def load(
     overrides = [] if device == "auto" else [f"runtime.device={device}"]
     if cache_dir is not None:
         overrides.append(format_override("data.cache_dir", str(cache_dir)))
+    if ignore_hf_fields:
+        overrides.append(format_override(IGNORE_KEY, ignore_hf_fields))
     return load_with_overrides(resolve_weights_path(Path(path).expanduser()), worker, overrides, trust_code=trust_code)
 
 
@@ -345,8 +349,8 @@ def read_model(path: Path, overrides: Sequence[str] = ()) -> tuple[Weights, RunC
         CheckpointError: The path has nothing to load, or the model is not supported.
         ConfigError: An override is invalid.
     """
-    if (pretrained := find_pretrained(path)) is not None:
-        return read_pretrained(pretrained, overrides)
+    if (pretrained := read_pretrained(path, overrides)) is not None:
+        return pretrained
     if (file := find_standalone_weights(path)) is None:
         stored = load_weights(path.parent if path.is_file() and path.name == WEIGHTS_FILE else path)
         for error in stored.skipped_errors:

@@ -20,7 +20,8 @@ from llama_c4.config.architecture import require_llama
 from llama_c4.config.compose import compose_config, load_config, read_values, restore_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.pretrained.source import PretrainedModel, find_pretrained
+from llama_c4.config.pretrained.config_json import IGNORE_KEY
+from llama_c4.config.pretrained.source import PretrainedModel, find_model_files, find_pretrained
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import read_tree
 
@@ -49,7 +50,7 @@ class PretrainedWeights(Weights):
 def has_only_weights(path: Path) -> bool:
     """Check whether a path is a Hugging Face model or a safetensors export, which have no training state."""
     is_in_epoch_checkpoint = any((folder / STATE_FILE).is_file() for folder in path.parents[:2])
-    return not is_in_epoch_checkpoint and bool(find_standalone_weights(path) or find_pretrained(path))
+    return not is_in_epoch_checkpoint and bool(find_standalone_weights(path) or find_model_files(path))
 
 
 def find_conventions(weights: Weights) -> Conventions | None:
@@ -70,17 +71,20 @@ def find_conventions(weights: Weights) -> Conventions | None:
     return dataclasses.replace(own, files={**stored.files, **own.files})
 
 
-def read_pretrained(pretrained: PretrainedModel, overrides: Sequence[str]) -> tuple[PretrainedWeights, RunConfig]:
-    """Build a model's config, then download its weights if necessary and verify them.
+def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWeights, RunConfig] | None:
+    """Build a model's config, then download its weights if necessary and verify them. Return None for other formats.
 
-    The architecture always comes from config.json. The other settings come from the run that trained the model, if
-    there is one.
+    The architecture comes from config.json, except that a stored head which differs from the embedding is not tied. The
+    other settings come from the run that trained the model, if there is one.
 
     Raises:
-        CheckpointError: The weights are missing, corrupt or do not match config.json.
+        CheckpointError: The model is not supported, or its weights are missing, corrupt or do not match config.json.
         ConfigError: An override is invalid.
     """
     requested = read_values(read_overrides(overrides).values.values())[0]
+    ignored = requested.get(IGNORE_KEY)
+    if (pretrained := find_pretrained(path, ignored if isinstance(ignored, list | tuple) else ())) is None:
+        return None
     limit, length = pretrained.max_context_length, requested.get("evaluation.context_length")
     if isinstance(length, int) and length > limit:
         raise ConfigError(
@@ -107,15 +111,16 @@ def read_pretrained(pretrained: PretrainedModel, overrides: Sequence[str]) -> tu
         raise CheckpointError(f"{pretrained.name}: config.json is not supported: {error}") from error
     config = restore_config(tree, overrides)
     files = pretrained.find_weight_files()
+    tensors = LazyWeights(files, require_llama(config.model, "the transformers format"), source=pretrained.name)
     weights = PretrainedWeights(
         path=files[0] if pretrained.repository is None and len(files) == 1 else Path(pretrained.name),
-        weights=LazyWeights(files, require_llama(config.model, "the transformers format"), source=pretrained.name),
+        weights=tensors,
         workers={},
         pretrained=pretrained,
         is_foreign=run_config is None,
         has_cache=run_config is not None or "data.cache_dir" in requested,
     )
-    return weights, config
+    return weights, dataclasses.replace(cast("Any", config), model=tensors.config)
 
 
 def _find_run_config(pretrained: PretrainedModel) -> RunConfig | None:

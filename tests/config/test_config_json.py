@@ -101,3 +101,10 @@ def test_unsupported_fields_are_rejected_by_name(fields: dict[str, Any], named: 
 def test_all_offending_fields_are_listed_at_once() -> None:
     with pytest.raises(CheckpointError, match=r"(?s)mlp_bias=.*hidden_act=.*novelty="):
         translate(mlp_bias=True, hidden_act="relu", novelty=1)
+
+
+def test_only_unknown_fields_can_be_ignored() -> None:
+    fields = {"model_type": "llama", "novelty": 1}
+    assert translate_config(fields, {}, source="NAME", ignored=["novelty"]) == translate()
+    with pytest.raises(CheckpointError, match="mlp_bias"):
+        translate_config(fields | {"mlp_bias": True}, {}, source="NAME", ignored=["novelty", "mlp_bias"])

@@ -64,7 +64,8 @@ OTHER_CHANGES = {
     "logging.tensorboard": "true",
     "logging.progress": "plain", "logging.wandb.mode": "offline", "logging.wandb.project": "x",
     "logging.wandb.entity": "x", "logging.wandb.group": "x", "logging.wandb.tags": "[x]", "run.output_dir": "x",
-    "run.name": "x", "run.on_finished": "skip",
+    "run.name": "x", "run.on_finished": "skip", "logging.wandb.system_metrics": "false",
+    "runtime.ignore_hf_fields": "[x]",
 }  # fmt: skip
 COUPLED = {  # changed together with another key
     "training.total_tokens", "training.epoch_tokens", "lr_schedule.warmup_fraction", "data.buffer_size_mib",

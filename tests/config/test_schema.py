@@ -114,5 +114,5 @@ def test_schema_has_no_default_values() -> None:
     optional -= {"share_trunk", "init_from", "branch_from", "source_digest"}
     optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
     optional -= {"scale_residual_init", "embedding_init_std", "head_init_std", "zero_based", "padded_rows"}
-    optional -= {"local_steps", "outer", "timeout_minutes", "sync_every"}
+    optional -= {"local_steps", "outer", "timeout_minutes", "sync_every", "ignore_hf_fields"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

@@ -1,19 +1,21 @@
 """Translate the config.json of a Hugging Face model to `model.*` settings.
 
 Every field is translated, known to have no effect on the logits, or rejected by name. An unknown field may belong to a
-variant of the architecture, so it is rejected too. Absent fields have the defaults of transformers.
+variant of the architecture, so it is rejected too, unless the user lists it in `IGNORE_KEY`. Absent fields have the
+defaults of transformers.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
 
+IGNORE_KEY = "runtime.ignore_hf_fields"
 _COMMON_DEFAULTS = {
     "vocab_size": 32000, "hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32,
     "num_attention_heads": 32, "num_key_value_heads": None, "head_dim": None, "max_position_embeddings": 2048,
@@ -57,7 +59,7 @@ _IGNORED_FIELDS = (
     "_attn_implementation_autoset", "_flash_attn_2_enabled", "output_attentions", "output_hidden_states", "return_dict",
     "chunk_size_feed_forward", "torchscript", "use_bfloat16", "tf_legacy_loss", "is_decoder", "tie_encoder_decoder",
     "cross_attention_hidden_size", "decoder_start_token_id", "id2label", "label2id", "problem_type", "finetuning_task",
-    "task_specific_params", "prefix",
+    "task_specific_params", "prefix", "max_sequence_length",
     # Defaults of `generate`, which older versions of transformers stored here.
     "max_length", "min_length", "do_sample", "early_stopping", "num_beams", "num_beam_groups", "diversity_penalty",
     "temperature", "top_k", "top_p", "typical_p", "repetition_penalty", "length_penalty", "no_repeat_ngram_size",
@@ -126,12 +128,15 @@ class _FieldReader:
         return ()
 
 
-def translate_config(fields: Mapping[str, Any], generation: Mapping[str, Any], *, source: str) -> ModelDescription:
+def translate_config(
+    fields: Mapping[str, Any], generation: Mapping[str, Any], *, source: str, ignored: Collection[str] = ()
+) -> ModelDescription:
     """Translate the fields of a config.json.
 
     Args:
         generation: The fields of generation_config.json, which may list further EOS tokens.
         source: The model's name in messages.
+        ignored: Unknown fields to accept. A known field is checked even if it is listed.
     Raises:
         CheckpointError: The model is not supported. The message names every offending field.
     """
@@ -144,12 +149,14 @@ def translate_config(fields: Mapping[str, Any], generation: Mapping[str, Any], *
     errors: list[str] = []
     values = DEFAULTS[model_type] | dict(fields)
     reader = _FieldReader(values, errors)
+    unknown = [name for name in fields if name not in {*DEFAULTS[model_type], *_FIXED_VALUES, *_IGNORED_FIELDS}]
     for name, value in fields.items():
         if name in _FIXED_VALUES and value not in _FIXED_VALUES[name]:
             supported = " or ".join(json.dumps(choice) for choice in _FIXED_VALUES[name] if choice is not None)
             reader.reject(name, _REASONS.get(name, f"only {supported} is supported"))
-        elif name not in {*DEFAULTS[model_type], *_FIXED_VALUES, *_IGNORED_FIELDS}:
-            reader.reject(name, "unknown field; if it does not affect the logits, remove it from a local copy")
+        elif name in unknown and name not in ignored:
+            hint = f"add '{IGNORE_KEY}=[{','.join(unknown)}]' (for `load`, ignore_hf_fields={unknown})"
+            reader.reject(name, f"unknown field; if it does not affect the logits, {hint}")
     if str(values["architectures"] or "").lower() not in ("", f"['{model_type}forcausallm']"):
         reader.reject("architectures", f"expected {model_type.capitalize()}ForCausalLM")
     if not isinstance(values["tie_word_embeddings"], bool):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -133,22 +134,27 @@ class PretrainedModel(ModelFiles, ModelDescription):
         return token
 
 
-def find_pretrained(path: str | Path) -> PretrainedModel | None:
-    """Find a model in the transformers format and validate its config.json, without downloading its weights.
+def find_pretrained(path: str | Path, ignored_fields: Collection[str] = ()) -> PretrainedModel | None:
+    """Find a model like `find_model_files`, and validate its config.json; see `translate_config`."""
+    if (files := find_model_files(path)) is None:
+        return None
+    fields, generation = files.read_json(CONFIG_JSON), files.read_json(GENERATION_CONFIG)
+    description = translate_config(fields, generation, source=files.name, ignored=ignored_fields)
+    return PretrainedModel(**vars(files), **vars(description))
+
+
+def find_model_files(path: str | Path) -> ModelFiles | None:
+    """Find a model in the transformers format, without downloading its weights.
 
     Args:
         path: A folder with a config.json, a safetensors file in such a folder, `ORG/NAME` or `ORG/NAME@REVISION`.
     Returns:
         None for any other path, such as a run folder, a checkpoint or a missing path that cannot be a Hub name.
     Raises:
-        CheckpointError: The Hub does not provide the model, or the model is not supported.
+        CheckpointError: The Hub does not provide the model, or it is a PEFT adapter.
     """
     path = Path(os.path.expanduser(path))  # noqa: PTH111 - Path raises for an unknown user
-    files = _find_local(path) if os.path.lexists(path) else _find_on_hub(path)
-    if files is None:
-        return None
-    description = translate_config(files.read_json(CONFIG_JSON), files.read_json(GENERATION_CONFIG), source=files.name)
-    return PretrainedModel(**vars(files), **vars(description))
+    return _find_local(path) if os.path.lexists(path) else _find_on_hub(path)
 
 
 def _find_local(path: Path) -> ModelFiles | None:

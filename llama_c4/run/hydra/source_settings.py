@@ -25,6 +25,7 @@ from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import run_folder, select_settings
+from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.run.sources.read import read_source
@@ -39,7 +40,7 @@ _NOT_INHERITED = (
     "training.share_trunk",
     *(f"training.{name}" for name in ("init_from", "branch_from", "source_digest", "extend", "stop_", "checkpoint_")),
     *(f"runtime.{name}" for name in ("device", "compile", "cuda_graph", "processes", "threads", "tuned_for")),
-    *("runtime.allocator", "runtime.mkl", "logging.progress", "logging.wandb"),
+    *("runtime.allocator", "runtime.mkl", "logging.progress", "logging.wandb", IGNORE_KEY),
 )
 """Prefixes of the settings that describe the parent's machine, its own start, or what it saves and uploads."""
 _TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision", "data.eos_token")
@@ -66,9 +67,10 @@ def inherit_settings(
     get_run_node: Callable[[], Mapping[str, Any]],
 ) -> Inherited:
     """Implement `config.composition.source_defaults.apply_source_defaults`."""
-    source_error = None
+    source_error, ignored = None, OmegaConf.select(config, IGNORE_KEY, throw_on_resolution_failure=False)
+    ignored_fields = tuple(map(str, ignored)) if OmegaConf.is_list(ignored) else ()  # validated later
     try:
-        origin = _describe_source(kind, name, Path.cwd(), _stat_files(Path(name)))
+        origin = _describe_source(kind, name, ignored_fields, Path.cwd(), _stat_files(Path(name)))
     except CheckpointError as error:  # a run that has already started does not need its source
         origin, source_error = _find_recorded_origin(kind, name, get_run_node(), error), error
     parent = restore_config(dict(origin.config))
@@ -123,9 +125,11 @@ def inherit_settings(
 
 
 @lru_cache(maxsize=64)
-def _describe_source(kind: SourceKind, name: str, _cwd: Path, _files: object) -> Origin:
+def _describe_source(
+    kind: SourceKind, name: str, ignored_fields: tuple[str, ...], _cwd: Path, _files: object
+) -> Origin:
     """Read a source once for all jobs of a sweep, and again if its files change."""
-    return read_source(kind, name).origin
+    return read_source(kind, name, ignored_fields).origin
 
 
 def _stat_files(path: Path) -> tuple[object, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +20,8 @@ from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.identity import select_settings
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.config.schema import PackedConfig, RunConfig, TextConfig
 from llama_c4.config.validation.exclusive_keys import is_on_hub
@@ -52,22 +54,23 @@ class Source:
     state: Mapping[str, Any] | None
 
 
-def read_source(kind: SourceKind, name: str) -> Source:
+def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ()) -> Source:
     """Read and verify a source, without running any of its code.
 
     Args:
         name: The value of `training.init_from` or `training.branch_from`.
+        ignored_fields: The value of `runtime.ignore_hf_fields`.
     Raises:
         CheckpointError: The source is missing, corrupt or unsupported.
     """
     try:
-        return _read(kind, name)
+        return _read(kind, name, ignored_fields)
     except UserError as error:
         raise CheckpointError(f"training.{kind}_from={name}: {str(error).removeprefix(f'{name}: ')}") from error
 
 
-def _read(kind: SourceKind, name: str) -> Source:
-    if (pretrained := find_pretrained(name)) is not None:  # reject it before downloading the weights
+def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
+    if (pretrained := find_pretrained(name, ignored_fields)) is not None:  # reject it before downloading the weights
         if kind == "branch":
             raise CheckpointError(_NOT_A_CHECKPOINT)
         if pretrained.attention_dropout:
@@ -75,7 +78,9 @@ def _read(kind: SourceKind, name: str) -> Source:
                 f"config.json has attention_dropout={pretrained.attention_dropout}, but training has no dropout. Set "
                 "it to 0 in a local copy."
             )
-    weights, config = read_model(resolve_weights_path(Path(name)) if pretrained is None else Path(pretrained.name))
+        weights, config = read_model(Path(pretrained.name), [format_override(IGNORE_KEY, ignored_fields)])
+    else:
+        weights, config = read_model(resolve_weights_path(Path(name)))
     state, update, sequences = None, 0, 0
     if kind == "branch":
         state = _read_state(weights, config)

@@ -19,6 +19,8 @@ from llama_c4.checkpoint.origin import find_runs_from, get_source
 from llama_c4.checkpoint.paths import TOKENIZER_FILE
 from llama_c4.checkpoint.weights import StoredWeights
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.pretrained.tokenizer_files import read_tokens
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import BlockStream
@@ -134,7 +136,7 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
         UserError: The source is unusable, has changed since the config was composed, or does not fit the run.
     """
     kind, name = cast("Any", get_source(config.training))
-    source = source or read_source(kind, name)
+    source = source or read_source(kind, name, config.runtime.ignore_hf_fields)
     subject, digest = f"training.{kind}_from={name}", source.origin.digest
     if (expected := config.training.source_digest) is None:
         raise ConfigError(f"{subject}: training.source_digest is null. Pass {subject} to compose(), which computes it.")
@@ -179,10 +181,12 @@ def _inherit_conventions(source: Source, cache: TokenCache, subject: str) -> Con
     if separator in conventions.eos_ids:
         return conventions
     if conventions.eos_ids:
+        token = read_tokens(cache.path / TOKENIZER_FILE).get(conventions.eos_ids[0])
+        override = format_override("data.eos_token", token)
+        hint = f' To train with the source\'s EOS, prepare and train with "{override}" and a new data.cache_dir.'
         logger.warning(
             f"{subject}: its EOS is id {' or '.join(map(str, conventions.eos_ids))}, but {cache.path} separates "
-            f"documents with id {separator}, so generation will stop at that too. To train with the source's EOS, run "
-            "`llama-c4 prepare` with the same overrides, a new data.cache_dir, and no data.tokenizer or data.eos_token."
+            f"documents with id {separator}, so generation will stop at that too.{hint if token else ''}"
         )
     return replace(conventions, eos_ids=(*conventions.eos_ids, separator))
 

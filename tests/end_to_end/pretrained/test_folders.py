@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -128,7 +130,6 @@ BROKEN: dict[str, Callable[[Path], Any]] = {
         lambda _: {"model.layers.0.self_attn.q_proj.bias": torch.zeros(16)}
     ),
     "has dtype I8": edit_tensors(lambda _: {NORM: torch.ones(16, dtype=torch.int8)}),
-    "lm_head.weight differs": edit_tensors(lambda tensors: {"lm_head.weight": tensors[EMBEDDING] + 1}),
     "contradicts rope_theta": edit_tensors(lambda _: {FREQUENCIES: torch.ones(4)}),
 }
 
@@ -180,3 +181,29 @@ def test_a_model_without_a_tokenizer_loads_but_cannot_generate(folder: Path) -> 
     run = load(folder)
     with pytest.raises(DataError, match=r"has no tokenizer\.json"):
         run.generate("a")
+
+
+@pytest.mark.slow
+def test_a_head_that_differs_from_the_embedding_is_untied_as_in_transformers(
+    folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    transformers = pytest.importorskip("transformers")
+    edit_tensors(lambda tensors: {"lm_head.weight": tensors[EMBEDDING].flip(0)})(folder)
+    edit_json(folder / "config.json", max_sequence_length=1024)  # as in GaLore's configs
+    run, tokens = load(folder), torch.arange(20)[None]
+    assert not run.config.model.tie_embeddings and "tie_word_embeddings" in caplog.text
+    assert main(["export", str(folder), "--to", str(tmp_path / "copy")]) == 0
+    assert json.loads((tmp_path / "copy" / "config.json").read_text())["tie_word_embeddings"] is False
+    for path in (folder, tmp_path / "copy"):
+        expected = transformers.AutoModelForCausalLM.from_pretrained(path)(tokens).logits
+        torch.testing.assert_close(run.model(tokens), expected, rtol=0, atol=1e-4)
+
+
+@pytest.mark.slow
+def test_a_huge_context_limit_needs_no_memory(folder: Path) -> None:
+    expected = load(folder).loss("the cat")
+    edit_json(folder / "config.json", max_position_embeddings=10**9)
+    code = "import sys, llama_c4; run = llama_c4.load(sys.argv[1], device='cpu'); run.generate(tokens=2)"
+    code += "; print(run.loss('the cat'))"
+    command = ["sh", "-c", 'ulimit -v 8000000 && exec "$@"', "sh", sys.executable, "-c", code, str(folder)]
+    assert float(subprocess.check_output(command)) == pytest.approx(expected, abs=1e-5)  # a full table has 32 GB

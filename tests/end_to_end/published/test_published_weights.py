@@ -132,6 +132,19 @@ def test_published_update_is_read_with_native_names_and_shapes(weights: dict[str
     assert all(torch.equal(update[name], tensor.bfloat16()) for name, tensor in change.items())
 
 
+@pytest.mark.parametrize("missing", ["value_embeds", "scalars", None])
+def test_error_bound_names_the_parameters_that_it_excludes(
+    weights: dict[str, Tensor], caplog: pytest.LogCaptureFixture, missing: str | None
+) -> None:
+    (updates := Path("theirs/full_batch/updates")).mkdir()
+    change = to_published_format({name: torch.ones_like(tensor) for name, tensor in weights.items()})
+    stored = {name.removesuffix(".weight"): t for name, t in change.items() if name not in ("embed.weight", missing)}
+    save_file(stored, updates / "step_000005.safetensors")
+    assert main(["export", "theirs", "--update", "6", "--to", "out"]) == 0
+    (line,) = (line for line in caplog.messages if "relative error" in line)
+    assert re.findall(r"excluding (.*) \(", line) == ([missing] if missing else [])
+
+
 def test_speedrun_weights_between_checkpoints_are_exported_as_safetensors(weights: dict[str, Tensor]) -> None:
     (updates := Path("theirs/full_batch/updates")).mkdir()
     for step in (5, 6, 7):  # checkpoint 10 is nearer to update 8, but no stored updates lead there

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -15,7 +16,8 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.run.inference import open_run
 from tests.data.small_corpus import EOS
-from tests.end_to_end.pretrained.conftest import edit_json, folder  # noqa: F401 - fixture
+from tests.end_to_end.pretrained.conftest import Hub, edit_json, folder, hub  # noqa: F401 - fixtures
+from tests.end_to_end.pretrained.test_hub_names import QUICK
 from tests.end_to_end.sources.conftest import KEEP_EPOCHS, PARENT, fit
 from tests.end_to_end.sources.test_init import TINY_RUN, corpus_overrides
 
@@ -118,3 +120,34 @@ def test_error_names_the_checkpoints_of_a_trainer(folder: Path) -> None:  # noqa
         shutil.copytree(folder, f"trainer/checkpoint-{step}")
     with pytest.raises(CheckpointError, match=r"checkpoint-5, checkpoint-10; .* such as trainer/checkpoint-10$"):
         llama_c4.load("trainer")
+
+
+def test_the_advice_of_the_eos_warning_removes_it(chat_model: Path, caplog: pytest.LogCaptureFixture) -> None:
+    edit_json(chat_model / "tokenizer_config.json", eos_token=EOS)  # config.json names <|end|>
+    overrides = [f"training.init_from={chat_model}", *corpus_overrides("corpus"), *TINY_RUN]
+    llama_c4.prepare(compose_config([*overrides, "data.cache_dir=first"]))
+    fit(*overrides, "data.cache_dir=first")
+    (advice,) = re.findall(r'"(data\.eos_token=.*)"', caplog.text)
+    caplog.clear()
+    llama_c4.prepare(compose_config([*overrides, advice, "data.cache_dir=second"]))
+    run = llama_c4.load(fit(*overrides, advice, "data.cache_dir=second"))
+    assert run.eos_ids == (END,) and run.cache.eos_id == END and "its EOS" not in caplog.text
+
+
+def test_unknown_fields_of_a_hub_model_are_accepted_on_request(hub: Hub) -> None:  # noqa: F811
+    expected = llama_c4.load(hub.folder).loss("the cat")
+    edit_json(hub.folder / "config.json", novelty=1, flavor="x")
+    with pytest.raises(CheckpointError, match="novelty=1") as caught:
+        llama_c4.load("org/tiny", ignore_hf_fields=["flavor"])
+    assert llama_c4.load("org/tiny", ignore_hf_fields=["flavor", "novelty"]).loss("the cat") == expected
+    (advice,) = re.findall(r"'(runtime\..*?)'", str(caught.value))
+    overrides = ["training.init_from=org/tiny", *corpus_overrides("corpus"), *TINY_RUN, "data.cache_dir=cache"]
+    assert main(["prepare", *overrides]) == 2 and main(["prepare", *overrides, advice]) == 0
+    assert main(["generate", str(fit(*overrides, advice)), "--tokens", "1"]) == 0
+    for command, *arguments in (
+        ["generate", "the", "--tokens", "1"],
+        ["evaluate", "data.cache_dir=cache"],
+        ["analyse", "data.cache_dir=cache", *QUICK],
+        ["export", "--to", "copy"],
+    ):
+        assert [main([command, "org/tiny", *arguments, *extra]) for extra in ([], [advice])] == [2, 0]
