@@ -22,9 +22,9 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from llama_c4.checkpoint.format import CorruptCheckpointError, read_index
-from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.paths import UPDATES_FOLDER, list_checkpoints
+from llama_c4.checkpoint.format import CorruptCheckpointError
+from llama_c4.checkpoint.paths import UPDATES_FOLDER
+from llama_c4.checkpoint.resume import read_indexes
 from llama_c4.checkpoint.weights import StoredWeights, load_weights
 from llama_c4.config.errors import CheckpointError
 
@@ -64,12 +64,8 @@ def rebuild_weights(run_dir: Path, update: int, *, training: bool = False) -> Re
     Raises:
         CheckpointError: There is no such checkpoint. The message lists what each checkpoint lacks.
     """
-    positions = {
-        file: Position.from_json(read_index(file).progress, file=str(file))
-        for file in _list_readable_checkpoints(run_dir)
-    }
     reasons = []
-    for file, position in sorted(positions.items(), key=lambda item: abs(item[1].update - update)):
+    for position, file, _ in sorted(read_indexes(run_dir), key=lambda entry: abs(entry[0].update - update)):
         updates_between = range(min(position.update, update) + 1, max(position.update, update) + 1)
         if missing := [t for t in updates_between if not _get_update_path(run_dir, t).is_file()]:
             reasons.append(
@@ -119,18 +115,6 @@ def remove_padding(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
         return None
     matrices, count = tensor.flatten(0, -3), math.prod(shape[:-2])
     return None if len(matrices) < count or matrices[count:].any() else matrices[:count].reshape(shape)
-
-
-def _list_readable_checkpoints(run_dir: Path) -> list[Path]:
-    """List the checkpoints with a readable index. Corrupt files are skipped, since another checkpoint may suffice."""
-    readable = []
-    for file in list_checkpoints(run_dir):
-        try:
-            read_index(file)
-        except CorruptCheckpointError:
-            continue
-        readable.append(file)
-    return readable
 
 
 def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_between: range) -> RebuiltWeights:

@@ -78,7 +78,7 @@ class CheckpointLoader:
         Raises:
             CheckpointError: The latest checkpoint does not match this run, or all checkpoints are corrupt.
         """
-        if any(self._try_load(path, checkpoint) for path, checkpoint in self._iter_latest_first()):
+        if any(self._try_load(path, checkpoint) for _, path, checkpoint in self._iter_latest_first()):
             return True
         if self._corrupt:
             raise _build_corruption_error(self._dir, self._corrupt.values())
@@ -93,8 +93,8 @@ class CheckpointLoader:
             CheckpointError: The checkpoint does not match this run.
         """
         return any(
-            Position.from_json(checkpoint.progress, file=str(path)) == position and self._try_load(path, checkpoint)
-            for path, checkpoint in self._iter_latest_first()
+            saved == position and self._try_load(path, checkpoint)
+            for saved, path, checkpoint in self._iter_latest_first()
         )
 
     def remove_later_checkpoints(self) -> None:
@@ -112,24 +112,16 @@ class CheckpointLoader:
             if position > self.loaded.position and path.parent.name == RECOVERY_FOLDER:
                 path.unlink()
 
-    def _iter_latest_first(self) -> Iterator[tuple[Path, Checkpoint]]:
+    def _iter_latest_first(self) -> Iterator[tuple[Position, Path, Checkpoint]]:
         """Yield the checkpoints whose metadata is readable, latest first, and skip the others."""
-        candidates: list[tuple[Position, Path, Checkpoint]] = []
-        for path in list_checkpoints(self._dir):
-            if path in self._corrupt:
-                continue
-            try:
-                checkpoint = read_index(path)
-            except CorruptCheckpointError as error:
-                self._skip_corrupt(path, error)
-                continue
-            candidates.append((Position.from_json(checkpoint.progress, file=str(path)), path, checkpoint))
-        for _, path, checkpoint in sorted(candidates, key=lambda entry: entry[0], reverse=True):
-            yield path, checkpoint
+        for position, path, checkpoint in read_indexes(self._dir, self._skip_corrupt):
+            if path not in self._corrupt:
+                yield position, path, checkpoint
 
     def _skip_corrupt(self, path: Path, error: CorruptCheckpointError) -> None:
-        self._corrupt[path] = str(error)
-        self._log(f"warning: {error}; skipping this file")
+        if path not in self._corrupt:
+            self._corrupt[path] = str(error)
+            self._log(f"warning: {error}; skipping this file")
 
     def _try_load(self, path: Path, checkpoint: Checkpoint) -> bool:
         """Load a checkpoint, and return False if it is corrupt.
@@ -180,10 +172,9 @@ class CheckpointLoader:
 def read_latest_header(run_dir: Path) -> tuple[Path, CheckpointHeader, Position]:
     """Read the metadata of a run's latest checkpoint, without its tensors. Raises CheckpointError if all is corrupt."""
     errors: list[str] = []
-    if not (paths := index_checkpoints(run_dir, on_corrupt=errors.append)):
-        raise _build_corruption_error(run_dir, errors)
-    position, path = max(paths.items())
-    return path, CheckpointHeader.from_json(read_index(path).header, file=str(path)), position
+    for position, path, checkpoint in read_indexes(run_dir, lambda path, error: errors.append(str(error))):
+        return path, CheckpointHeader.from_json(checkpoint.header, file=str(path)), position
+    raise _build_corruption_error(run_dir, errors)
 
 
 def _build_corruption_error(run_dir: Path, errors: Collection[str]) -> CheckpointError:
@@ -194,12 +185,20 @@ def _build_corruption_error(run_dir: Path, errors: Collection[str]) -> Checkpoin
     )
 
 
-def index_checkpoints(run_dir: Path, on_corrupt: Callable[[str], None] = lambda error: None) -> dict[Position, Path]:
-    """Map the position of each checkpoint in a run folder to its file, skipping files with corrupt metadata."""
-    paths = {}
+def read_indexes(
+    run_dir: Path, on_corrupt: Callable[[Path, CorruptCheckpointError], None] = lambda path, error: None
+) -> list[tuple[Position, Path, Checkpoint]]:
+    """Read the metadata of a run's checkpoints, latest first. A corrupt file is skipped and passed to `on_corrupt`."""
+    entries = []
     for path in list_checkpoints(run_dir):
         try:
-            paths[Position.from_json(read_index(path).progress, file=str(path))] = path
+            checkpoint = read_index(path)
+            entries.append((Position.from_json(checkpoint.progress, file=str(path)), path, checkpoint))
         except CorruptCheckpointError as error:
-            on_corrupt(str(error))
-    return paths
+            on_corrupt(path, error)
+    return sorted(entries, key=lambda entry: entry[0], reverse=True)
+
+
+def index_checkpoints(run_dir: Path) -> dict[Position, Path]:
+    """Map the position of each checkpoint with intact metadata to its file, preferring a recovery checkpoint."""
+    return {position: path for position, path, _ in read_indexes(run_dir)}

@@ -6,7 +6,7 @@ Packed workers are the model replicas of decentralized training.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from llama_c4.checkpoint.epoch_checkpoint import read_epoch_weights
 from llama_c4.checkpoint.format import KIND_ORDINARY, Checkpoint, CorruptCheckpointError, read_checkpoint, read_index
 from llama_c4.checkpoint.header import CheckpointHeader, Position
 from llama_c4.checkpoint.paths import STATE_FILE, check_path_exists, list_checkpoints
+from llama_c4.checkpoint.resume import read_indexes
 from llama_c4.checkpoint.run_folder import RESULT_FILE
 from llama_c4.config.errors import CheckpointError
 from llama_c4.model.arena import ArenaLayout
@@ -96,23 +97,18 @@ def load_weights(path: Path, *, training: bool = False) -> StoredWeights:
         return _extract_weights(path, read_checkpoint(path / STATE_FILE), training)
     files = list_checkpoints(path)
     try:
-        return _load_latest(path, files, training)
+        return _load_latest(path, training)
     except CheckpointError:
         if all(file.exists() for file in files):
             raise
     return load_weights(path, training=training)  # the run is still training and has just rotated its checkpoints
 
 
-def _load_latest(run_dir: Path, files: Sequence[Path], training: bool) -> StoredWeights:
+def _load_latest(run_dir: Path, training: bool) -> StoredWeights:
     """Load the latest valid checkpoint of a run. If all are corrupt, the error lists each of them."""
     errors: list[str] = []
-    candidates: list[tuple[Position, Path]] = []
-    for file in files:
-        try:
-            candidates.append((Position.from_json(read_index(file).progress, file=str(file)), file))
-        except CorruptCheckpointError as error:
-            errors.append(str(error))
-    for _, file in sorted(candidates, reverse=True):
+    indexes = read_indexes(run_dir, lambda file, error: errors.append(str(error)))
+    for _, file in sorted(((position, file) for position, file, _ in indexes), reverse=True):
         try:
             return replace(_extract_weights(file, read_checkpoint(file), training), skipped_errors=tuple(errors))
         except CorruptCheckpointError as error:
