@@ -28,7 +28,6 @@ from llama_c4.launch.slurm.limits import check_time_budget
 from llama_c4.launch.sweeps.cost_forecast import (
     Forecast,
     format_forecast,
-    list_configs,
     skip_benchmark_lookup,
 )
 from llama_c4.launch.sweeps.sweep import read_sweep
@@ -98,8 +97,7 @@ def run_preflight(
         if multirun
         else _plan_run(args)
     )
-    configs = {stage: list_configs(runs, stage, workload.stages) for stage, runs in workload.pending.items()}
-    if not configs:
+    if not (configs := workload.pending):
         print("all runs are already finished")
         return 0
     first_config = next(iter(configs.values()))[0]

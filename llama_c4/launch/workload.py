@@ -5,9 +5,10 @@ Sweeps, searches, campaigns, `--dry-run` and `preflight` all describe their work
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,14 +19,14 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_job_errors
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.settings.world_size import set_world_size
 from llama_c4.launch.stages import Stage
 from llama_c4.launch.sweeps.cost_forecast import (
     BenchmarkLookup,
     Forecast,
     ForecastRun,
     Throughputs,
-    forecast_stages,
-    list_configs,
+    forecast_stage,
     parse_rates,
     predict_device,
     read_throughputs,
@@ -81,20 +82,24 @@ class Workload:
 
     @cached_property
     def states(self) -> dict[str, list[RunState]]:
-        """Stage → the state of each run, as it was on first use."""
+        """Stage → the state of each run on first use. Its config has the number of ranks that the job provides."""
+        num_tasks = {stage.name: stage.resources.num_tasks for stage in self.stages if stage.resources.num_tasks > 1}
         return {
-            stage: [inspect_run(run.config, in_sweep=self.in_sweep) for run in runs]
+            stage: [
+                inspect_run(
+                    set_world_size(run.config, num_tasks[stage]) if stage in num_tasks else run.config,
+                    in_sweep=self.in_sweep,
+                )
+                for run in runs
+            ]
             for stage, runs in self.runs.items()
         }
 
     @cached_property
-    def pending(self) -> dict[str, list[ForecastRun]]:
-        """Stage → the runs that have not ended. Stages without such runs are left out."""
-        pending = {
-            stage: [run for run, state in zip(runs, self.states[stage], strict=True) if not state.has_ended]
-            for stage, runs in self.runs.items()
-        }
-        return {stage: runs for stage, runs in pending.items() if runs}
+    def pending(self) -> dict[str, list[RunConfig]]:
+        """Stage → the configs of the runs that have not ended. Stages without such runs are left out."""
+        pending = {stage: [s.config for s in states if not s.has_ended] for stage, states in self.states.items()}
+        return {stage: configs for stage, configs in pending.items() if configs}
 
     def _count_pending(self, stage: str) -> int:
         num_ended = len(self.runs[stage]) - len(self.pending[stage])
@@ -107,7 +112,7 @@ class Workload:
         history: Throughputs | None = None,
         lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
     ) -> list[Forecast]:
-        """Forecast the cost of the runs that have not ended; see `forecast_stages`.
+        """Forecast the cost of the runs that have not ended; see `forecast_stage`.
 
         Args:
             rates: Throughputs in tokens per second, as NUMBER or STAGE=NUMBER.
@@ -117,16 +122,19 @@ class Workload:
         if unknown := sorted(set(user_rates) - {"", *self.runs}):
             raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(self.runs)}.")
         gpus = self.stages[0].resources.num_gpus if self.stages else None
-        return forecast_stages(
-            {stage: self._count_pending(stage) for stage in self.pending},
-            self.pending,
-            user_rates=user_rates,
+        forecast = partial(
+            forecast_stage,
             history=read_throughputs(self.outputs) if history is None else history,
             device=predict_device(is_local=self.is_local, gpus=gpus),
             lookup_benchmark=lookup_benchmark,
-            trunks=self.trunks,
-            stages=self.stages,
         )
+        return [
+            replace(
+                forecast(stage, self._count_pending(stage), configs, rate=user_rates.get(stage, user_rates.get(""))),
+                trunks=self.trunks,
+            )
+            for stage, configs in self.pending.items()
+        ]
 
     def check(self) -> tuple[list[RunInputs | None], list[str]]:
         """Check the inputs of all runs, the disk space that they need together, and the launcher's limits.
@@ -140,13 +148,11 @@ class Workload:
             errors += load_cluster(self.cluster).check_stages(self.stages)
         if read_rank_info().rank > 0:  # it need not see the run folders
             return run_inputs, errors
-        configs = [run.config for runs in self.pending.values() for run in runs]
+        configs = [config for stage_configs in self.pending.values() for config in stage_configs]
         if len(configs) > 1:
             required_bytes = max(map(estimate_recovery_bytes, configs)) + sum(
-                sum(
-                    sorted((estimate_disk_bytes(run.config) for run in runs), reverse=True)[: self._count_pending(name)]
-                )
-                for name, runs in self.pending.items()
+                sum(heapq.nlargest(self._count_pending(stage), map(estimate_disk_bytes, stage_configs)))
+                for stage, stage_configs in self.pending.items()
             )
             warn_if_disk_is_short(Path(configs[0].run.output_dir), required_bytes, "the runs")
         return run_inputs, [*list_refusals(states, restart_hint=self.restart_hint), *errors]
@@ -169,14 +175,13 @@ class Workload:
         run_inputs, errors = self.check()
         unread_inputs, labelled_errors, by_structure = iter(run_inputs), [], dict[object, list[str]]()
         for stage, runs in self.runs.items():
-            configs = list_configs(runs, stage, self.stages)
-            for run, config, state, inputs in zip(runs, configs, self.states[stage], unread_inputs, strict=False):
+            for run, state, inputs in zip(runs, self.states[stage], unread_inputs, strict=False):
                 if state.has_ended:
                     continue
-                key = state.folder if state.folder.exists() else (inputs is None, _describe_structure(config))
+                key = state.folder if state.folder.exists() else (inputs is None, _describe_structure(state.config))
                 if key not in by_structure:
                     by_structure[key] = rehearse_run(
-                        replace(state, config=config), inputs, is_local=self.is_local, is_queued=bool(self.cluster)
+                        state, inputs, is_local=self.is_local, is_queued=bool(self.cluster)
                     )
                 labelled_errors += [(f"{stage}: {run.label}", error) for error in by_structure[key]]
         num_runs = sum(map(len, self.pending.values()))

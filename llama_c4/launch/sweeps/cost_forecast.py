@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Literal, Protocol
@@ -21,7 +21,6 @@ from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.local_gpus import list_visible_gpus
 from llama_c4.launch.settings.world_size import set_world_size
-from llama_c4.launch.stages import Stage
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.metrics import formatting
 from llama_c4.metrics.formatting import align_columns
@@ -101,58 +100,29 @@ class Forecast:
         return None if self.hours_per_run is None else self.num_jobs * self.hours_per_run
 
 
-def forecast_stages(
-    num_jobs: Mapping[str, int],
-    runs: Mapping[str, Sequence[ForecastRun]],
-    *,
-    user_rates: Mapping[str, float],
-    history: Throughputs,
-    device: Device,
-    lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
-    trunks: TrunkPlan | None = None,
-    stages: Sequence[Stage] = (),
-) -> list[Forecast]:
-    """Forecast the cost of each stage.
-
-    Args:
-        num_jobs: Stage → maximum number of runs.
-        runs: Stage → all candidate runs.
-        user_rates: Stage → throughput from `--rate`, in tokens per second. The key "" applies to all stages.
-        history: Throughputs of finished runs.
-        device: The jobs' device, for runs whose `runtime.device` does not specify it.
-        lookup_benchmark: Used if the user gave no throughput and no run of the same size has finished.
-        trunks: The WSD trunks that the runs share, if there is only one stage.
-        stages: The launcher's job arrays, whose tasks are the ranks of the runs.
-    """
-    forecasts = [
-        _forecast_stage(
-            stage, num_jobs[stage], list_configs(planned, stage, stages), user_rates, history, device, lookup_benchmark
-        )
-        for stage, planned in runs.items()
-    ]
-    return [replace(forecast, trunks=trunks) for forecast in forecasts]
-
-
-def list_configs(runs: Sequence[ForecastRun], name: str, stages: Sequence[Stage]) -> list[RunConfig]:
-    """List the configs of the stage `name`, with `runtime.processes` set to the ranks that its jobs provide."""
-    num_tasks = next((stage.resources.num_tasks for stage in stages if stage.name == name), 1)
-    return [run.config if num_tasks == 1 else set_world_size(run.config, num_tasks) for run in runs]
-
-
 def predict_device(*, is_local: bool, gpus: int | None = None) -> Device:
     """Predict the device type of local runs, or of remote jobs that request `gpus` GPUs."""
     return "cpu" if gpus == 0 or (is_local and not list_visible_gpus()) else "cuda"
 
 
-def _forecast_stage(
+def forecast_stage(
     stage: str,
     num_jobs: int,
     configs: Sequence[RunConfig],
-    user_rates: Mapping[str, float],
+    *,
+    rate: float | None,
     history: Throughputs,
     device: Device,
-    lookup_benchmark: BenchmarkLookup,
+    lookup_benchmark: BenchmarkLookup = skip_benchmark_lookup,
 ) -> Forecast:
+    """Forecast the cost of a stage that trains `num_jobs` of the candidate runs in `configs`.
+
+    Args:
+        rate: The throughput from `--rate`, in tokens per second.
+        history: Throughputs of finished runs.
+        device: The jobs' device, for runs whose `runtime.device` does not specify it.
+        lookup_benchmark: Used if the user gave no throughput and no run of the same size has finished.
+    """
     largest = max(configs, key=lambda config: build_run_plan(config).total_targets * num_parameters(config.model))
     parameters, workers = num_parameters(largest.model), num_workers(largest.topology) or 1
     run_device: Device = (
@@ -160,7 +130,7 @@ def _forecast_stage(
     )
     num_ranks = largest.runtime.processes
     rates_by_ranks = {key[2]: rates for key, rates in history.items() if key[:2] == (parameters, workers)}
-    rate, source = user_rates.get(stage, user_rates.get("")), "given"
+    source = "given"
     if rate is None:
         rate, source = _estimate_throughput(largest, run_device, rates_by_ranks, lookup_benchmark)
     return Forecast(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -17,7 +18,6 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.sweeps.cost_forecast import (
-    forecast_stages,
     format_forecast,
     predict_device,
     read_throughputs,
@@ -34,6 +34,12 @@ __all__ = ["published", "tree"]  # fixtures
 
 P20M, P50M = 20_403_520, 48_507_392
 JOBS = {"20m": 6, "50m": 4, "90m": 2}
+
+
+def forecast_stages(max_runs, runs, *, user_rates, history, device, stages=()):
+    workload = Workload(runs=runs, max_runs=max_runs, outputs=Path(), stages=stages)
+    with patch("llama_c4.launch.workload.predict_device", return_value=device):
+        return workload.forecast([f"{stage}={rate}" for stage, rate in user_rates.items()], history=history)
 
 
 @pytest.mark.slow
