@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
+import shutil
 import time
 from collections.abc import Mapping
 from datetime import datetime, timedelta
+from pathlib import Path
 
 from llama_c4.launch.job import Attempt
 from llama_c4.launch.slurm import scheduler
@@ -15,11 +19,13 @@ from llama_c4.runtime.atomic_io import read_json, write_json
 
 MAX_ATTEMPTS = 5
 PAUSE_SECONDS = 2.0
-TERMINATING_STATES = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "PENDING")
+TERMINATING_STATES = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "EXPEDITING", "PENDING")
 """States of a job that SLURM has begun to terminate."""
 TIME_LIMIT = "TimeLimit"
 EARLY_SIGNAL_SECONDS = 60
 """SLURM may send the warning signal this much earlier than requested."""
+REQUEST_VARIABLE = "LLAMA_C4_REQUEUE_FILE"
+"""Names the file that a job without scontrol, as in a container, creates to have its batch script requeue it."""
 _PREEMPTED = re.compile(r"\bPreemptTime=\d")
 
 
@@ -27,6 +33,18 @@ def read_restart_count(environ: Mapping[str, str]) -> int:
     """Return the number of times that SLURM has restarted this job."""
     text = environ.get("SLURM_RESTART_COUNT", "")
     return int(text) if text.isdigit() else 0
+
+
+def build_script_lines(folder: Path) -> tuple[list[str], list[str]]:
+    """Build the bash commands before and after srun that requeue a job on request; see `REQUEST_VARIABLE`.
+
+    Cancelling a job kills its batch script, so a cancelled job stays cancelled.
+    """
+    file = f"{shlex.quote(str(folder))}/$SLURM_JOB_ID.${{SLURM_RESTART_COUNT:-0}}.requeue"
+    job = "${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_}${SLURM_ARRAY_TASK_ID:-$SLURM_JOB_ID}"
+    retry = f"for _ in {{1..{MAX_ATTEMPTS}}}; do scontrol requeue {job} && break; sleep {PAUSE_SECONDS:g}; done"
+    after = ["code=$?", f'if rm "${REQUEST_VARIABLE}" 2>/dev/null; then {retry}; fi', "exit $code"]
+    return [f"export {REQUEST_VARIABLE}={file}", "set +e"], after
 
 
 def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
@@ -42,6 +60,14 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     Returns:
         An error message if requeueing failed; "" if the job was requeued or is left to SLURM.
     """
+    if shutil.which("scontrol") is None:
+        if request := os.environ.get(REQUEST_VARIABLE):
+            Path(request).touch()
+            return ""
+        return (
+            "the checkpoint is saved, but the job has no scontrol to requeue itself; run the same command to resume. "
+            "In a container, keep hydra.launcher.use_srun=true and pass on the job's environment variables"
+        )
     reason = ""
     for attempt in range(MAX_ATTEMPTS):
         if attempt:
@@ -70,12 +96,8 @@ def record_timeout_and_check_limit(attempt: Attempt, job: str) -> str:
     resources = attempt.submission.resources
     if resources.max_num_timeout is None:
         return ""
-    details = _show_task(job)
-    times = re.search(r"\bRunTime=([\d:-]+) TimeLimit=(\S+)", details)
-    if times is None or times[1] == "00:00:00" or _PREEMPTED.search(details):
-        return ""
-    if parse_time_limit(times[2]) - parse_time_limit(times[1]) > (resources.signal_seconds or 0) + EARLY_SIGNAL_SECONDS:
-        return ""
+    if shutil.which("scontrol") and not _is_at_time_limit(job, resources.signal_seconds or 0):
+        return ""  # without scontrol the cause is unknown, so every stop counts
     path, name = attempt.paths.record.with_suffix(".timeouts"), attempt.submission.name
     timeouts = 1 + (read_json(path).get(name, 0) if path.exists() else 0)
     write_json(path, {name: timeouts})
@@ -85,6 +107,14 @@ def record_timeout_and_check_limit(attempt: Attempt, job: str) -> str:
         f"reached its time limit, and {resources.describe('max_num_timeout')} allows no more requeues; "
         "run the same command to resume"
     )
+
+
+def _is_at_time_limit(job: str, signal_seconds: int) -> bool:
+    details = _show_task(job)
+    times = re.search(r"\bRunTime=([\d:-]+) TimeLimit=(\S+)", details)
+    if times is None or times[1] == "00:00:00" or _PREEMPTED.search(details):
+        return False
+    return parse_time_limit(times[2]) - parse_time_limit(times[1]) <= signal_seconds + EARLY_SIGNAL_SECONDS
 
 
 def is_preempted(job: str) -> bool:

@@ -25,6 +25,7 @@ NAMES_PER_QUERY = 500  # Linux limits one argument to 128 KiB
 
 PENDING_STATES = (
     "PENDING",
+    "EXPEDITING",
     "REQUEUED",
     "REQUEUE_FED",
     "REQUEUE_HOLD",

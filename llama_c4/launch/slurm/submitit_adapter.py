@@ -18,10 +18,11 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import ANY_ARCHITECTURE
 from llama_c4.launch.entry import slurm_job
 from llama_c4.launch.manifest import Submission
-from llama_c4.launch.paths import locate_submitit_folder
+from llama_c4.launch.paths import jobs_folder, locate_submitit_folder
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm.cpu_share import add_cpu_share
 from llama_c4.launch.slurm.environment import build_sbatch_environment
+from llama_c4.launch.slurm.requeue import REQUEST_VARIABLE, build_script_lines
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.runtime.torchrun_env import override_environment
@@ -58,9 +59,12 @@ def submit_held(folder: Path, submission: Submission, *, parallel: int | None, d
         raise ConfigError(
             "srun: command not found, so this machine is not part of a SLURM cluster. Use the local launcher."
         ) from error
-    executor.update_parameters(
-        **_build_parameters(resources, num_jobs, name=name, parallel=parallel, dependency=dependency)
-    )
+    parameters = _build_parameters(resources, num_jobs, name=name, parallel=parallel, dependency=dependency)
+    environ.pop(REQUEST_VARIABLE, None)  # set if this process runs in a job
+    if resources.use_srun:
+        before, parameters["teardown"] = build_script_lines(jobs_folder(folder).resolve())
+        parameters["setup"] += before
+    executor.update_parameters(**parameters)
     shared_arguments = (submission.call, str(folder.resolve()), submission.stage)
     try:
         # submitit has no parameter for the environment of sbatch.
@@ -76,9 +80,10 @@ def _build_parameters(
     resources: LaunchConfig, num_jobs: int, *, name: str, parallel: int | None, dependency: str | None
 ) -> dict[str, Any]:
     """Build the executor's parameters. None omits an option, even one for which submitit has a default."""
-    options = build_options(resources) | {
+    options = {
+        "requeue": True,  # the user may choose a mode, such as expedite
+        **build_options(resources),
         "signal": f"{'' if resources.use_srun else 'B:'}USR2@{resources.signal_seconds}",
-        "requeue": True,
         "kill-on-invalid-dep": "yes",
         "hold": True,
     }

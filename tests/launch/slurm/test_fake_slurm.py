@@ -313,6 +313,7 @@ def state(folder: Path, stages: list[Stage]) -> str:
         ("running", "FAILED", None, "failed"),
         ("running", "PENDING", None, "stopped"),
         ("stopped", "PENDING", None, "stopped"),
+        ("running", "EXPEDITING", None, "stopped"),
         ("stopped", "CANCELLED", None, "cancelled"),
         ("stopped", None, "PREEMPTED", "cancelled"),
         ("stopped", "PENDING", "PREEMPTED", "stopped"),
@@ -452,7 +453,7 @@ def test_requeueing_an_already_pending_job_succeeds(fake: FakeSlurm) -> None:
     assert requeue("5", pause_seconds=0) == ""
 
 
-@pytest.mark.parametrize("slurm_state", ["COMPLETING", "CANCELLED", "PENDING"])
+@pytest.mark.parametrize("slurm_state", ["COMPLETING", "CANCELLED", "PENDING", "EXPEDITING"])
 def test_a_terminating_job_is_not_requeued(slurm_state: str, fake: FakeSlurm) -> None:
     tasks = [("4", 0, "RUNNING"), ("6", 12, "RUNNING"), ("5", 1, slurm_state)]
     fake.set_output("scontrol", "".join(f"JobId={n} ArrayJobId=5 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
@@ -478,6 +479,13 @@ def test_a_failed_requeue_is_reported_with_a_hint(fake: FakeSlurm) -> None:
     fake.fails("scontrol", *["Requested operation is presently disabled"] * 20)
     message = requeue("5", pause_seconds=0)
     assert "presently disabled" in message and "resume" in message
+
+
+def test_a_job_without_scontrol_and_batch_script_explains_why_it_is_not_requeued(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(folder))
+    assert "use_srun=true" in requeue("5")
 
 
 # --- messages ----------- ---------------------------------------------------------------------------------------------

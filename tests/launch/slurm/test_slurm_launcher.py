@@ -1,5 +1,7 @@
 """The submitit launcher's settings on a real SLURM."""
 
+import sys
+
 import pytest
 
 from llama_c4.launch.manifest import read_manifest
@@ -7,7 +9,7 @@ from llama_c4.launch.slurm.cluster import SlurmCluster
 from tests.launch.lab_files import EXTENDS, lab, write_config
 from tests.launch.settings.test_launcher_config import build_stage, read_lab
 from tests.launch.slots import HALF, STEPS, rows
-from tests.launch.stages import wait_until
+from tests.launch.stages import make_stage, wait_until
 
 __all__ = ["lab"]
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(600)]
@@ -37,3 +39,18 @@ def test_jobs_get_the_resources_of_a_lab_file_and_only_timeouts_count(
     interrupted, timed_out = cluster.read_statuses(tmp_path, [stage])
     assert (interrupted.state, interrupted.starts, len(rows(tmp_path, "a", 0))) == ("succeeded", 2, STEPS)
     assert (timed_out.state, timed_out.starts) == ("failed", 1) and "max_num_timeout=0" in timed_out.reason
+
+
+def test_the_batch_script_requeues_a_job_without_scontrol_unless_it_is_cancelled(
+    slurm, cluster: SlurmCluster, tmp_path
+):
+    folder, container = tmp_path / "two words", {"python": f"env PATH=/nowhere {sys.executable}", "setup": ["set -e"]}
+    stages = [make_stage("a", 2, "steps", **container), make_stage("b", 1, "steps", max_num_timeout=0, **container)]
+    cluster.submit(folder, stages)
+    array, single = (submission.job for submission in read_manifest(folder))
+    wait_until(lambda: all(len(rows(folder, *key)) == HALF for key in (("a", 0), ("a", 1), ("b", 0))))
+    slurm.run("scancel", f"{array}_0")
+    slurm.run("scancel", "--signal=USR2", f"{array}_1", single)
+    cluster.wait(folder, stages)
+    outcomes = [(status.state, status.starts) for status in cluster.read_statuses(folder, stages)]
+    assert outcomes == [("cancelled", 1), ("succeeded", 2), ("failed", 1)] and len(rows(folder, "a", 1)) == STEPS
