@@ -16,12 +16,12 @@ from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.validation import check_command_line, check_rules, format_schema_error
 from llama_c4.config.composition.search_path import CONFIG_DIR
 from llama_c4.config.conf_files import sweeps_dir
-from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.sweep_limit import check_sweep_size
-from llama_c4.config.yaml_io import read_tree
+from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
 
 _FILE_HINT = "see sweeps/campaign_demo.yaml for an example"
 _RESOURCES_KEY_PATTERN = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
@@ -77,7 +77,11 @@ def load_definition(path: Path, *, check_size: bool = False) -> CampaignDefiniti
     Raises:
         ConfigError: The file is invalid. There is one message per error, with its dotted key.
     """
-    return parse_definition(read_tree(path, hint=_FILE_HINT), source=path, check_size=check_size)
+    tree, typed_resources = read_tree(path, hint=_FILE_HINT), dict[str, Any]()
+    for key, text in flatten_keys(read_as_text(path)).items():
+        if _RESOURCES_KEY_PATTERN.match(key):
+            set_dotted(typed_resources, key, text)
+    return parse_definition(keep_as_typed(tree, typed_resources), source=path, check_size=check_size)
 
 
 def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool = False) -> CampaignDefinition:

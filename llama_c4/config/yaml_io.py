@@ -59,6 +59,13 @@ class _Reader(SafeLoader):
         return {str(key): value for key, value in super().construct_mapping(node, deep).items()}
 
 
+class _TextReader(SafeLoader):
+    """A loader that reads every untagged scalar as text, and values with unknown tags as null."""
+
+    yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {"<": yaml.SafeLoader.yaml_implicit_resolvers["<"]}  # type: ignore[misc]
+    yaml_constructors: ClassVar[dict[Any, Any]] = {**yaml.SafeLoader.yaml_constructors, None: lambda *_: None}
+
+
 class _Writer(SafeDumper):
     """A SafeDumper that quotes every string that does not start with a letter or a slash."""
 
@@ -99,6 +106,29 @@ def read_text(path: Path) -> str:
         raise ConfigError(
             f"{path}: line {line} is not {encoding.removesuffix('-sig').upper()}. Save the file as UTF-8."
         ) from error
+
+
+def read_as_text(path: Path) -> Any:
+    """Read a YAML file that is known to be valid, with every scalar as the text that the user typed."""
+    return yaml.load(read_text(path), Loader=_TextReader)
+
+
+def keep_as_typed(value: Any, typed: Any) -> Any:
+    """Replace each number or boolean that would not print as it was typed by its text.
+
+    YAML 1.1 reads `12:00:00` as 43200, `0123` as 83, `1.10` as 1.1 and `no` as false. Settings that are passed on to
+    another program as text must not change in this way.
+
+    Args:
+        value: A parsed value, which may be nested.
+        typed: The same value with text for its scalars. Parts that it lacks stay unchanged.
+    """
+    if isinstance(value, dict) and isinstance(typed, dict):
+        return {key: keep_as_typed(item, typed.get(str(key))) for key, item in value.items()}
+    if isinstance(value, list) and isinstance(typed, list):
+        return [keep_as_typed(item, text) for item, text in zip(value, typed, strict=True)]
+    is_scalar = isinstance(value, (int, float)) and isinstance(typed, str) and re.fullmatch(r"[\w.:+-]+", typed)
+    return typed if is_scalar and typed.lower() != str(value).lower() else value
 
 
 def explain_yaml_error(error: Exception, text: str) -> str:

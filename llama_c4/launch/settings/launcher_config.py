@@ -17,14 +17,17 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
+from llama_c4.config.composition.hydra_compose import compose_command, is_built_in, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import get_fields
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
-from llama_c4.config.overrides.parser import quote_text, read_overrides
-from llama_c4.config.yaml_io import read_tree
+from llama_c4.config.overrides.parser import quote_text, read_overrides, split_top_level
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.resources import ADDITIONAL_PARAMETERS, Layer, build_resources, merge_layers, read_layer
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig
@@ -124,14 +127,33 @@ def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequenc
         ]
         choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
         if choices not in may_vary:
-            config = compose_hydra(overrides)
+            config = _compose_as_typed(overrides)
             settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH_KEY)} {launcher_overrides}"
             # Any interpolation other than hydra.*, oc.env and now may depend on a swept value.
             may_vary[choices] = bool(re.search(r"\$\{(?!hydra[.:]|oc\.env:|now:)", settings))
         cache_key = tuple(overrides) if may_vary[choices] else choices
         if cache_key not in seen:
             seen.add(cache_key)
-            yield config or compose_hydra(overrides)
+            yield config or _compose_as_typed(overrides)
+
+
+def _compose_as_typed(overrides: Sequence[str]) -> DictConfig:
+    """Compose a config whose launcher settings, and the variables that they may interpolate, are as the user typed."""
+    composition = compose_command(overrides)
+    if composition.errors:
+        raise ConfigError(*composition.errors)
+    tree, spellings = OmegaConf.to_container(composition.config), dict[str, Any]()
+    for file in (file for file in composition.defaults.files if file.settings and not is_built_in(file.path)):
+        typed = flatten_keys(read_as_text(file.path), f"{file.package}." if file.package else "")
+        for key, value in keep_as_typed(file.settings, typed).items():
+            is_relevant = key.startswith(LAUNCHER_PREFIX) or key.split(".")[0] not in ("hydra", *get_fields(RunConfig))
+            if not is_relevant or get_dotted(tree, key) != file.settings[key]:  # the latter: overridden
+                continue
+            if spellings.setdefault(key, value) != value and not isinstance(file.settings[key], bool):
+                raise ConfigError(f"{file.path}: {key}: YAML reads {value} and {spellings[key]} alike. Quote both.")
+            if value != file.settings[key]:
+                OmegaConf.update(composition.config, key, value, merge=False)
+    return composition.config
 
 
 def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence[Path]) -> LauncherSettings:
@@ -178,9 +200,10 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
     # Settings that still have the built-in file's value get the lowest precedence.
     inherited = {key: resolved.pop(key) for key in list(resolved) if key in built_in and node.get(key) == built_in[key]}
     paths = [path for folder in folders if (path := folder / LAUNCH_KEY / f"{name}.yaml").is_file()][:1]
+    user_defaults = {path: keep_as_typed(read_tree(path, hint=_FILE_HINT), read_as_text(path)) for path in paths}
     sources = [
         (LAUNCHER_PREFIX, inherited),
-        *((f"{path}: ", _resolve(config, LAUNCH_KEY, read_tree(path, hint=_FILE_HINT))) for path in paths),
+        *((f"{path}: ", _resolve(config, LAUNCH_KEY, settings)) for path, settings in user_defaults.items()),
         *sources[:2],
     ]
     files = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in sources))
@@ -238,7 +261,15 @@ def _parse_value(override: str, name: str) -> Any:
         raise ConfigError(f"{reveal_confusable_characters(override)}: cannot parse the value. {hint}") from error
     if parsed.is_sweep_override():
         raise ConfigError(f"{override}: has several values, but all jobs get the same resources. {hint}")
-    return parsed.value()
+    return keep_as_typed(parsed.value(), _split_dict(text))
+
+
+def _split_dict(text: str) -> Any:
+    """Split an override's `{KEY:VALUE,…}` into nested dictionaries of unparsed values."""
+    if not (text := text.strip()).startswith("{"):
+        return text
+    items = (item.partition(":") for item in split_top_level(text[1:-1]))
+    return {key.strip(): _split_dict(value) for key, _, value in items}
 
 
 def _merge_nested(base: Any, update: Any) -> Any:

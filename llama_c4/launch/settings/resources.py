@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from functools import cache
 from typing import Any, NamedTuple
@@ -28,7 +29,7 @@ from llama_c4.launch.settings.schema import (
     load_resources,
     split_gres,
 )
-from llama_c4.launch.slurm.sbatch import OPTION_FIELDS, explain_rejection
+from llama_c4.launch.slurm.sbatch import FLAGS, OPTION_FIELDS, explain_rejection
 
 ALIASES = {
     "timeout_min": "time",
@@ -44,9 +45,10 @@ ADDITIONAL_PARAMETERS = "additional_parameters"
 GPU_FIELDS = ("gpus", "gpus_per_task", "gres", TOTAL_GPUS)
 MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
 CPU_FIELDS = ("cpus", "cpus_per_gpu")
+_BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 _EXPECTED_FORMATS = {
     "timeout_min": "a whole number of minutes, such as 720",
-    "time": "a time such as 90 (minutes), 12:00:00 or 1-12:00:00, in quotes if it is in a YAML file",
+    "time": "a time such as 90 (minutes), 12:00:00 or 1-12:00:00",
     "mem_gb": "a number of gigabytes, such as 32",
     **dict.fromkeys(MEMORY_FIELDS, "a size such as 16G"),
     **dict.fromkeys(("gpus", "gpus_per_task"), "a number of GPUs, on SLURM optionally with a type, such as a100:1"),
@@ -95,20 +97,29 @@ def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
         for name, value in layer.pop(ADDITIONAL_PARAMETERS).value.items():
             key, option = f"{prefix}{ADDITIONAL_PARAMETERS}.{name}", str(name).lstrip("-").replace("_", "-")
             if option in OPTION_FIELDS and value is not None:  # overrides the dedicated setting, as in submitit
-                # YAML reads an unquoted 12:00:00 as 43200. Keep such a time as an int, so that validation rejects it.
-                text = value if option == "time" and type(value) is int and value >= 3600 else str(value)
-                layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, text))
+                layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, value))
             else:
-                layer[f"{ADDITIONAL_PARAMETERS}.{option}"] = Setting(key, value, value)
+                text = str(value) if isinstance(value, float) else value
+                converted = _BOOLEANS.get(str(value).lower(), text) if option in FLAGS else text
+                layer[f"{ADDITIONAL_PARAMETERS}.{option}"] = Setting(key, value, converted)
     return layer
 
 
 def _convert(field: str, name: str, value: Any) -> Any:
-    """Convert a value to its field's type and unit. Invalid values are left to `build_resources`."""
+    """Convert a value, which may be the text of a number or boolean, to its field's type and unit.
+
+    Invalid values are left to `build_resources`.
+    """
     if field not in LAUNCH_FIELDS or not isinstance(value, (str, int, float)) or isinstance(value, bool):
         return value
-    leaf = LAUNCH_FIELDS[field]
-    text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
+    leaf, text = LAUNCH_FIELDS[field], str(value)
+    if bool in leaf.types:
+        return _BOOLEANS.get(text.lower(), value)
+    if not leaf.is_text or field in (*MEMORY_FIELDS, "time"):
+        with suppress(ValueError):  # 010, 1_000 and 1e3 are decimal numbers
+            number = float(text)
+            value = int(number) if number.is_integer() and abs(number) < 1e15 else number
+            text = str(value)
     if field in MEMORY_FIELDS:
         size = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]+)?) ?(?:([KMGT])(?:I?B)?)?", text.upper())
         if size is None:
@@ -117,9 +128,7 @@ def _convert(field: str, name: str, value: Any) -> Any:
         if number.is_integer():
             return f"{int(number)}{unit}"
         return f"{math.ceil(number * 1024 ** ('KMGT'.index(unit or 'M') - 1))}M"
-    if {int, float} & set(leaf.types) and re.fullmatch(r"[0-9]{1,15}", text):  # ${oc.env:…} yields strings
-        return int(text)
-    if leaf.is_text and not leaf.is_list and name != "time":  # YAML reads an unquoted 12:00:00 as 43200
+    if leaf.is_text and not leaf.is_list:
         return text or None
     return value
 
@@ -184,7 +193,8 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
             expected = (
                 _EXPECTED_FORMATS.get(layer[field].name) or _EXPECTED_FORMATS.get(field) or LAUNCH_FIELDS[field].rule
             )
-            errors[field] = f"{layer[field]}: expected {expected}."
+            hint = " Quote values that are text." if isinstance(layer[field].value, (bool, list, dict)) else ""
+            errors[field] = f"{layer[field]}: expected {expected}.{hint}"
     if errors:
         raise ConfigError(*errors.values())
     return resources

@@ -37,6 +37,11 @@ RESERVED_OPTIONS = {
     ),
 }
 """sbatch option → the reason why users cannot set it."""
+FLAGS = (
+    *("contiguous", "exclusive", "get-user-env", "ignore-pbs", "no-kill", "overcommit", "oversubscribe", "reboot"),
+    *("requeue", "spread-job", "use-min-nodes", "verbose", "no-requeue", "hold", "wait"),
+)
+"""sbatch options for which YAML's `yes` and `no` mean true and false. Other options get these words as their value."""
 
 
 def build_options(resources: LaunchConfig) -> dict[str, Any]:
@@ -56,7 +61,7 @@ def explain_rejection(option: str, value: Any) -> str | None:
     if not re.fullmatch(r"[a-z][a-z0-9-]+", option):
         return "expected the long name of an sbatch option, such as mail-type"
     if not isinstance(value, (str, int)) or not str(value).isprintable():
-        return "expected one line of text, an integer, or true for a flag"
+        return "expected one line of text, a number, or true for a flag"
     if value is False:
         return RESERVED_OPTIONS["no-requeue"] if option == "requeue" else None
     if option == "dependency" and re.search(r"\?|singleton", str(value)):

@@ -64,6 +64,7 @@ SCRIPT_LINES = {
     "additional_parameters.mem=0": "--mem=0\n",
     "additional_parameters.job-name=lab": "--job-name=lab-a-",
     "additional_parameters.export=NONE": " --export=ALL ",
+    "additional_parameters.requeue=expedite": "--requeue=expedite\n",
 }
 
 
@@ -84,7 +85,7 @@ def build_stage(resources, num_jobs=3, call="note", **changes):
 def test_each_key_reaches_the_batch_script(setting, expected, fake):
     SlurmCluster().submit(Path("sweep"), [build_stage(read(setting))])
     script = (fake.folder / "1.sh").read_text()
-    assert expected in script and "--requeue\n" in script and "--hold\n" in script
+    assert expected in script and "#SBATCH --requeue" in script and "--hold\n" in script
     assert script.count("#SBATCH") == len(fake.scripts()[0]), "an option is repeated"
 
 
@@ -288,15 +289,6 @@ def test_older_overrides_are_interpolated(monkeypatch):
     overrides = ["hydra/launcher=slurm", "launch.account=${oc.env:ACCOUNT}", r'launch.setup=["cd \${HOME}"]']
     resources = select_launcher(overrides).resources
     assert (resources.account, resources.setup) == ("lab1", ("cd ${HOME}",))
-
-
-def test_an_unquoted_time_is_not_taken_for_minutes():
-    Path("lab/hydra/launcher").mkdir(parents=True, exist_ok=True)
-    Path("lab/hydra/launcher/clock.yaml").write_text(
-        "defaults: [submitit_slurm]\nadditional_parameters:\n time: 12:00:00"
-    )
-    with pytest.raises(ConfigError, match=r"additional_parameters\.time=43200.*quotes"):
-        read_lab("hydra/launcher=clock")
 
 
 def test_resources_cannot_follow_a_swept_value_through_a_variable():

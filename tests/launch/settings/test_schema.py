@@ -63,8 +63,8 @@ def test_an_invalid_override_is_rejected_with_the_expected_value(cluster: str, o
 
 def test_campaign_resources_keep_their_key_and_may_belong_to_another_launcher() -> None:
     assert read_resources("local", {"partition": "main", "gpus": 1}, key="resources").gpus == 1
-    with pytest.raises(ConfigError, match=r"resources.time=90: .* in quotes"):
-        read_resources("slurm", {"time": 90}, key="resources")
+    with pytest.raises(ConfigError, match=r"resources.time=soon: expected a time"):
+        read_resources("slurm", {"time": "soon"}, key="resources")
 
 
 @pytest.mark.parametrize("key", ["launcher", "hydra.launcher"])
