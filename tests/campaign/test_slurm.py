@@ -54,15 +54,17 @@ def test_a_campaign_runs_to_its_report_despite_failed_runs(
     file.write_text(json.dumps(tree))
     command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]
     campaign = set_up(load_definition(file), folder, on="slurm")  # as if the submitter died after the setup
-    blocked = folder / (read_plan(folder, "first") or [])[0].run
-    blocked.parent.mkdir(parents=True)
-    blocked.touch()  # this run fails, because its folder cannot be created
     slurm.run("scontrol", "update", "partitionname=main", "state=down")  # nothing starts, and so nothing fails yet
-    codes = [main(command), main(command)]  # the second time there is nothing to submit
-    slurm.run("scontrol", "update", "partitionname=main", "state=up")
-    assert codes == [0, 0] and len(read_manifest(folder)) == 5
-    file.write_text(json.dumps(tree | {"seeds": [43]}))
-    assert main(command) == 2 and "holds another campaign" in capsys.readouterr().err
+    try:
+        codes = [main(command), main(command)]  # the second time there is nothing to submit
+        assert codes == [0, 0] and len(read_manifest(folder)) == 5
+        file.write_text(json.dumps(tree | {"seeds": [43]}))
+        assert main(command) == 2 and "holds another campaign" in capsys.readouterr().err
+        blocked = folder / (read_plan(folder, "first") or [])[0].run
+        blocked.parent.mkdir(parents=True, exist_ok=True)
+        blocked.touch()  # after the startup checks; this run fails, because its folder cannot be created
+    finally:
+        slurm.run("scontrol", "update", "partitionname=main", "state=up")
 
     cluster = SlurmCluster()
     stages = build_stages(campaign.definition, on="slurm")
