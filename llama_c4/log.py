@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Callable
+from functools import cache
 
 PACKAGE_LOGGER = "llama_c4"
 PROGRESS_LOGGER = "llama_c4.progress"
@@ -24,6 +26,12 @@ def get_logger(name: str) -> logging.Logger:
             package.setLevel(logging.INFO)
     # A module that runs with `python -m` is named __main__.
     return logging.getLogger(name) if name.startswith(f"{PACKAGE_LOGGER}.") else package
+
+
+@cache
+def log_once(log: Callable[[str], None], message: str) -> None:
+    """Log a message once per process, instead of once per job of a sweep or per checkpoint."""
+    log(message)
 
 
 def is_console_handler(handler: logging.Handler) -> bool:

@@ -26,7 +26,7 @@ from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import CustomClass
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
@@ -265,7 +265,9 @@ def _check_unlisted(
         return None
     if similar := get_close_matches(name, names, n=1, cutoff=0.85):
         return f"did you mean {key}.{similar[0]}?"
-    _warn_unchecked(f"{key}.{name}", getattr(factory, "__name__", "the target"))
+    label = getattr(factory, "__name__", "the target")
+    message = f"{key}.{name} is passed to the **kwargs of {label}, so it cannot be checked and may have no effect"
+    log_once(logger.warning, message)
     return None
 
 
@@ -274,11 +276,6 @@ def _read_identifiers(owner: Any) -> frozenset[str]:
     with suppress(OSError, TypeError):
         return frozenset(re.findall(r"\w+", inspect.getsource(owner)))
     return frozenset()
-
-
-@cache  # warn once per sweep instead of once per job
-def _warn_unchecked(key: str, label: str) -> None:
-    logger.warning(f"{key} is passed to the **kwargs of {label}, so it cannot be checked and may have no effect")
 
 
 def _read_signature(factory: Callable[..., Any]) -> inspect.Signature:

@@ -10,7 +10,6 @@ optimizers, with the group options added.
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Any
 
 import torch
@@ -18,7 +17,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.instantiate import describe_exception
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 from llama_c4.optim.accum_adamw import AccumAdamW
 from llama_c4.optim.combined import CombinedOptimizer
 from llama_c4.optim.custom_state import build_codec, build_custom_state, load_custom_state
@@ -52,7 +51,8 @@ def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Modu
             return header | build_custom_state(optimizer)
         except Exception as error:  # user code may raise anything
             reason = _describe_error(error)
-            _warn_unsaved(type(optimizer).__name__, reason)
+            problem = f"the state of {type(optimizer).__name__} cannot be saved ({reason})"
+            log_once(logger.warning, f"{problem}; checkpoints keep the weights, but cannot resume")
             return header | {"unsaved": reason}
     parameters = {
         name: {key: _to_cpu(value) if key == "step" else value for key, value in optimizer.state[p].items()}
@@ -60,11 +60,6 @@ def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Modu
         if optimizer.state.get(p)
     }
     return header | {"parameters": parameters}
-
-
-@cache  # warn once instead of at every checkpoint
-def _warn_unsaved(name: str, reason: str) -> None:
-    logger.warning(f"the state of {name} cannot be saved ({reason}); checkpoints keep the weights, but cannot resume")
 
 
 def _describe_error(error: Exception) -> str:

@@ -10,7 +10,7 @@ import glob
 import os
 import re
 from collections.abc import Collection, Iterable
-from functools import cache, lru_cache
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ from llama_c4.config.pretrained.tokenizer_files import (
     read_tokens,
 )
 from llama_c4.config.validation.exclusive_keys import REVISION_KEY, TOKENIZER_KEY, is_local_tokenizer
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
@@ -131,7 +131,7 @@ def _derive_from_hub(config: DictConfig, name: str, revision: str | None, explic
             raise DataError(f"{error} If you meant a folder: {name} does not exist.") from error
         if not is_pinned or named_revision:
             raise
-        _warn_once(f"{error} data.eos_token and model.vocab_size were not derived from the tokenizer.")
+        log_once(logger.warning, f"{error} data.eos_token and model.vocab_size were not derived from the tokenizer.")
         return settings
     if is_pinned and not named_revision and _fits(config, file):
         return settings
@@ -177,8 +177,3 @@ def _select(config: DictConfig, key: str) -> Any:
 @lru_cache(maxsize=8)  # all jobs of a sweep get the same commit, from one request
 def _download_once(repository: str, revision: str | None) -> Path:
     return download_tokenizer_file(repository, revision)
-
-
-@cache
-def _warn_once(message: str) -> None:
-    logger.warning(message)

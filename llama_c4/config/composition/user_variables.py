@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from difflib import get_close_matches
-from functools import cache
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
@@ -16,7 +15,7 @@ from llama_c4.config.fields import get_fields, leaves
 from llama_c4.config.overrides.aliases import ALIASES
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import UNKNOWN_KEY_HINTS, VARS_KEY
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
@@ -81,7 +80,7 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
         ]
         errors += misplaced[:1]
         if not misplaced:
-            _warn_unused(name)
+            log_once(logger.warning, f"no setting refers to `{name}`, so it is recorded but does not affect training")
     return unknown, errors
 
 
@@ -93,8 +92,3 @@ def resembles_section(name: str) -> bool:
 def _resembles_setting(name: str) -> bool:
     reserved = {*UNKNOWN_KEY_HINTS, *ALIASES, *group_choices(), *(key.rpartition(".")[2] for key in leaves())}
     return name in reserved or resembles_section(name)
-
-
-@cache  # warn once per sweep instead of once per job
-def _warn_unused(name: str) -> None:
-    logger.warning(f"no setting refers to `{name}`, so it is recorded but does not affect training")

@@ -11,12 +11,12 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from llama_c4.config.instantiate import TARGET_KEY, list_nested_targets
 from llama_c4.config.schema import RunConfig
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.user_code.computed_imports import find_user_module, list_computed_imports
 from llama_c4.runtime.user_code.main_module import MAIN, extract_definition
 from llama_c4.runtime.user_code.modules import find_modules
@@ -160,7 +160,8 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
                 add_source(module.relative_path, read_running_source(module.name, module.file), module.package)
         seen.add(path)
     if pending:
-        _warn_about_size(target)
+        message = f"{target} imports more than {MAX_FILES} of your files. Edits to the others are not detected."
+        log_once(logger.warning, message)
     return Snapshot(
         target=target,
         files={name: hash_source(sources[name]) for name in sorted(sources)},
@@ -170,8 +171,3 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
         sources=sources,
         unbounded_importers=tuple(unbounded),
     )
-
-
-@cache
-def _warn_about_size(target: str) -> None:
-    logger.warning(f"{target} imports more than {MAX_FILES} of your files. Edits to the others are not detected.")
