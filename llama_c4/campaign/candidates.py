@@ -20,7 +20,7 @@ from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
 from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaves, to_stored_key
 from llama_c4.config.identity import build_run_label
@@ -162,15 +162,14 @@ def adapt_to_campaign(config: RunConfig, runs_dir: Path, *, group: str) -> RunCo
     The run folder moves below `runs_dir`, a finished run is skipped, the token cache path becomes absolute, and the W&B
     group defaults to `group`.
     """
-    # The schema's decorator hides from the type checker that these are dataclasses.
-    run = dataclasses.replace(
-        cast("Any", config.run), output_dir=str(runs_dir.absolute()), name=None, on_finished="skip"
-    )
-    data = dataclasses.replace(cast("Any", config.data), cache_dir=str(Path(config.data.cache_dir).absolute()))
-    group = config.logging.wandb.group or read_variable("group") or group
-    wandb = dataclasses.replace(cast("Any", config.logging.wandb), group=group)
-    logging = dataclasses.replace(cast("Any", config.logging), wandb=wandb)
-    return dataclasses.replace(cast("Any", config), run=run, data=data, logging=logging)
+    settings = {
+        "run.output_dir": str(runs_dir.absolute()),
+        "run.name": None,
+        "run.on_finished": "skip",
+        "data.cache_dir": str(Path(config.data.cache_dir).absolute()),
+        "logging.wandb.group": config.logging.wandb.group or read_variable("group") or group,
+    }
+    return apply_settings(config, settings)
 
 
 def _check_tie_breakers(candidates: Sequence[CandidateRun], keys: tuple[str, ...]) -> list[str]:

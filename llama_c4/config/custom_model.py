@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import random
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import BoundTarget, bind_target, translate_user_errors
 from llama_c4.config.schema import CustomModelConfig, RunConfig
@@ -42,8 +42,7 @@ def with_parameter_counts(config: RunConfig) -> RunConfig:
     if key not in _counts:  # the jobs of a sweep often share their model
         _counts[key] = count_parameters(construct_without_storage(target), target.subject)
     total, embedding = _counts[key]
-    counted = dataclasses.replace(cast("Any", model), num_parameters=total, num_embedding_parameters=embedding)
-    return dataclasses.replace(cast("Any", config), model=counted)
+    return apply_settings(config, {"model.num_parameters": total, "model.num_embedding_parameters": embedding})
 
 
 def construct_without_storage(target: BoundTarget) -> nn.Module:

@@ -1,9 +1,12 @@
-"""Read, write and flatten nested dictionaries by dotted key."""
+"""Read, write and flatten nested dictionaries and configs by dotted key."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
 
 
 def flatten_keys(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
@@ -25,6 +28,15 @@ def set_dotted(tree: dict[str, Any], key: str, value: Any) -> None:
         if not isinstance(tree, dict):
             return
     tree[name] = value
+
+
+def apply_settings(config: T, settings: Mapping[str, Any]) -> T:
+    """Return a copy of a frozen config with new values at dotted keys. Each changed section is validated once."""
+    changes = {key: value for key, value in settings.items() if "." not in key}
+    for section in dict.fromkeys(key.partition(".")[0] for key in settings if "." in key):
+        inner = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith(f"{section}.")}
+        changes[section] = apply_settings(changes.get(section, getattr(config, section)), inner)
+    return replace(cast("Any", config), **changes)
 
 
 def get_dotted(tree: Any, key: str) -> Any:

@@ -11,7 +11,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, cast
 
-from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig
 from llama_c4.config.validation.custom_rules import list_single_model_parts
@@ -58,13 +58,12 @@ def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     Raises:
         ValueError: The runs cannot share a pack.
     """
-    first_config = cast("Any", configs[0])
     if compute_pack_key(configs[0]) is None or len({compute_pack_key(config) for config in configs}) != 1:
         raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
     per_worker = {
-        key: tuple(require_scalar(getattr(config.optim, key)) for config in configs)
+        f"optim.{key}": tuple(require_scalar(getattr(config.optim, key)) for config in configs)
         for key in PER_RUN_OPTIM_KEYS
-        if hasattr(first_config.optim, key)
+        if hasattr(configs[0].optim, key)
     }
     topology = cast("Any", PackedConfig)(
         name="identity",  # the identity mixing matrix: no averaging
@@ -75,11 +74,6 @@ def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
         matching_seed=None,
         matrix_file=None,
     )
-    return dataclasses.replace(
-        first_config,
-        optim=dataclasses.replace(first_config.optim, **per_worker),
-        runtime=dataclasses.replace(
-            first_config.runtime, seed=tuple(require_scalar(config.runtime.seed) for config in configs), data_seed=None
-        ),
-        topology=topology,
-    )
+    seeds = tuple(require_scalar(config.runtime.seed) for config in configs)
+    settings = {**per_worker, "runtime.seed": seeds, "runtime.data_seed": None, "topology": topology}
+    return apply_settings(configs[0], settings)

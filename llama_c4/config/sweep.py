@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from fractions import Fraction
 from itertools import product
 from pathlib import Path
-from typing import Any, cast
 
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.types import RangeSweep
@@ -19,6 +18,7 @@ from llama_c4.config.compose import compose_config, get_selected_choices, prepen
 from llama_c4.config.composition.hydra_compose import freeze_timestamps
 from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import build_run_label, recipe_identity, run_folder, select_settings
@@ -166,7 +166,7 @@ def plan_jobs(
                 config = legacy_config
                 old_defaults.update(list_uncorrected_defaults(legacy_config, job))
             if config.run.on_finished == "refuse":
-                config = _replace_run_settings(config, on_finished="skip")
+                config = apply_settings(config, {"run.on_finished": "skip"})
             check(config)
             jobs.append(Job(number, tuple(job), label, config, job_nums[number]))
         except ConfigError as error:
@@ -179,7 +179,7 @@ def plan_jobs(
             config = recompose_with_defaults(
                 planned_job.config, planned_job.overrides, old_defaults, job_num=planned_job.hydra_job_num
             )
-            config = _replace_run_settings(config, on_finished=planned_job.config.run.on_finished)
+            config = apply_settings(config, {"run.on_finished": planned_job.config.run.on_finished})
             jobs[index] = dataclasses.replace(planned_job, config=config)
     return _assign_unique_folders(jobs)
 
@@ -216,11 +216,6 @@ def merge_job_errors(errors: Sequence[tuple[str, str]], num_jobs: int, *, all_jo
     ]
 
 
-def _replace_run_settings(config: RunConfig, **changes: str) -> RunConfig:
-    # The schema's decorator hides from the type checker that these are dataclasses.
-    return dataclasses.replace(cast("Any", config), run=dataclasses.replace(cast("Any", config.run), **changes))
-
-
 def _assign_unique_folders(jobs: list[Job]) -> list[Job]:
     """Add name suffixes to jobs that would share a run folder. Raise ConfigError if two still share one."""
     jobs_by_folder: dict[Path, list[Job]] = {}
@@ -244,7 +239,7 @@ def _add_name_suffix(job: Job) -> Job:
     if job.config.run.name is not None:
         return job
     name = f"{build_run_label(job.config)}{_format_name_suffix(job.label)}"[:MAX_NAME_BYTES]
-    return dataclasses.replace(job, config=_replace_run_settings(job.config, name=name))
+    return dataclasses.replace(job, config=apply_settings(job.config, {"run.name": name}))
 
 
 def _explain_shared_folder(a: Job, b: Job, jobs: Sequence[Job]) -> str:

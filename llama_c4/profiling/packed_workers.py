@@ -16,6 +16,7 @@ from typing import Any, cast
 from pydantic import ValidationError
 
 from llama_c4.config.compose import compose_config
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.rules import check_rules
@@ -122,11 +123,7 @@ def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
         topology = dataclasses.replace(cast("Any", topology), num_workers=num_workers)
     except ValidationError as error:
         raise ConfigError(f"topology.num_workers={num_workers}: {error.errors()[0]['msg'].lower()}") from error
-    new_config = dataclasses.replace(
-        cast("Any", config),
-        topology=topology,
-        training=dataclasses.replace(cast("Any", config.training), micro_batch_size=micro_batch_size),
-    )
+    new_config = apply_settings(config, {"topology": topology, "training.micro_batch_size": micro_batch_size})
     if errors := errors or check_rules(new_config):
         raise ConfigError(*errors)
     return new_config
@@ -135,16 +132,12 @@ def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
 def build_candidates(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun]:
     """Build the packed, sequential and synchronous candidates for a packed run."""
     batch_sequences = config.training.batch_tokens // config.model.context_length
-    training = dataclasses.replace(cast("Any", config.training), micro_batch_size=batch_sequences)
-    runtime = cast("Any", config.runtime)
-    if runtime.batch_workers == "auto":  # on a CPU, auto would run the workers sequentially
-        runtime = dataclasses.replace(runtime, batch_workers=True)
+    synchronous = apply_settings(build_single_model_config(config, 0), {"training.micro_batch_size": batch_sequences})
+    batch_workers = config.runtime.batch_workers is not False  # on a CPU, auto would run the workers sequentially
     runs = {
-        "packed": MeasuredRun(dataclasses.replace(cast("Any", config), runtime=runtime)),
+        "packed": MeasuredRun(apply_settings(config, {"runtime.batch_workers": batch_workers})),
         "sequential": MeasuredRun(config, is_sequential=True),
-        "synchronous": MeasuredRun(
-            dataclasses.replace(cast("Any", build_single_model_config(config, 0)), training=training)
-        ),
+        "synchronous": MeasuredRun(synchronous),
     }
     return {name: dataclasses.replace(run, profile=profile and profile / name) for name, run in runs.items()}
 

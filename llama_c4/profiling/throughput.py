@@ -6,11 +6,10 @@ of one micro-batch per model, whose size is doubled until memory runs out. The p
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, cast
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
@@ -132,8 +131,7 @@ def _sweep_batch_sizes(
 def replace_micro_batch_size(config: RunConfig, size: int) -> RunConfig:
     """Return the config with updates of one micro-batch of `size` sequences per model."""
     batch_tokens = size * config.model.context_length * num_data_shards(config.topology)
-    training = dataclasses.replace(cast("Any", config.training), micro_batch_size=size, batch_tokens=batch_tokens)
-    return cast("RunConfig", dataclasses.replace(cast("Any", config), training=training))
+    return apply_settings(config, {"training.micro_batch_size": size, "training.batch_tokens": batch_tokens})
 
 
 def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:

@@ -8,10 +8,11 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
-from typing import Any, cast, final
+from typing import Any, final
 
 import torch
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.schema import ModelConfig, PackedConfig, RunConfig
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.data.batch import Batch
@@ -226,10 +227,8 @@ def _shorten_run(config: RunConfig, updates: int, *, batch_tokens: int) -> RunCo
     """Return the config with this batch size and a single epoch of `updates` updates."""
     run_length = {"tokens_per_parameter": None, "total_tokens": None, "total_updates": updates}
     epoch_length = {"epoch_tokens_per_parameter": None, "epoch_tokens": None, "epoch_updates": updates}
-    training = dataclasses.replace(
-        cast("Any", config.training), **run_length, **epoch_length, batch_tokens=batch_tokens
-    )
-    return dataclasses.replace(cast("Any", config), training=training)
+    settings = {**run_length, **epoch_length, "batch_tokens": batch_tokens}
+    return apply_settings(config, {f"training.{name}": value for name, value in settings.items()})
 
 
 def measure_matmul_flops(runtime: Runtime, *, seconds: float = 0.3) -> float:

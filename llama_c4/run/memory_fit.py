@@ -5,11 +5,12 @@ Fitting never changes the recipe (the settings that affect the result).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from llama_c4.config.compose import compose_defaults
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import FullBatchConfig, RunConfig
@@ -30,15 +31,6 @@ MICRO_BATCH_KEY, BATCH_WORKERS_KEY, RECOMPUTE_KEY = (
     "runtime.recompute",
 )
 EVALUATION_BATCH = "evaluation.batch_size"
-
-
-def apply_settings(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """Return a copy with the values of `group.key` settings replaced."""
-    changed: Any = config
-    for key, value in settings.items():
-        group, name = key.split(".")
-        changed = replace(changed, **{group: replace(getattr(changed, group), **{name: value})})
-    return changed
 
 
 def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:

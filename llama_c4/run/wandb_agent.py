@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
 
 from llama_c4.checkpoint.paths import CONFIG_FILE
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import load_config
 from llama_c4.config.composition.dict_config import is_multirun_job
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import DivergedError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
@@ -95,21 +94,17 @@ def _adjust_run_config(config: RunConfig) -> RunConfig:
     A finished run is skipped instead of rejected. If a trial with different settings already uses `run.name`, the
     config's hash is appended to the name.
     """
-    run_section, saved_config_path, config_hash = (
-        cast("Any", config.run),
-        run_folder(config) / CONFIG_FILE,
-        recipe_identity(config),
-    )
-    if run_section.on_finished == "refuse":
-        run_section = dataclasses.replace(run_section, on_finished="skip")
+    saved_config_path, config_hash = run_folder(config) / CONFIG_FILE, recipe_identity(config)
+    if config.run.on_finished == "refuse":
+        config = apply_settings(config, {"run.on_finished": "skip"})
     if (
-        run_section.name
+        config.run.name
         and not config.training.extend
         and saved_config_path.exists()
         and recipe_identity(load_config(saved_config_path)) != config_hash
     ):
-        run_section = dataclasses.replace(run_section, name=f"{run_section.name}-{config_hash[:8]}")
-    return dataclasses.replace(cast("Any", config), run=run_section)
+        config = apply_settings(config, {"run.name": f"{config.run.name}-{config_hash[:8]}"})
+    return config
 
 
 def _wait_for_folder(folder: Path) -> None:

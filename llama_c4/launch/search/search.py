@@ -30,6 +30,7 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import recipe_identity, run_folder
@@ -229,10 +230,10 @@ class Search:
     def _plan_job(self, trial: _Trial) -> Job:
         """Plan a trial's job, with a separate run folder. A trial that repeats an earlier config reuses that job."""
         job = self._space.plan_job(trial.overrides, trial.number)
-        identity, config = recipe_identity(job.config), cast("Any", job.config)
+        identity, config = recipe_identity(job.config), job.config
         if identity not in self._jobs:
             if config.run.name is not None and (self._has_fixed_name or self._is_taken(run_folder(config), identity)):
-                config = replace(config, run=replace(config.run, name=f"{config.run.name}-{identity[:8]}"))
+                config = apply_settings(config, {"run.name": f"{config.run.name}-{identity[:8]}"})
             self._jobs[identity] = replace(job, config=config)
         return self._jobs[identity]
 

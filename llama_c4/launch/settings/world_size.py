@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol, cast
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import RunConfig
@@ -109,8 +110,7 @@ def check_single_submitter(what: str) -> None:
 
 def set_world_size(config: RunConfig, world_size: int) -> RunConfig:
     """Return the config with `runtime.processes` set to a job's number of ranks."""
-    runtime = dataclasses.replace(cast("Any", config.runtime), processes=world_size)
-    return cast("RunConfig", dataclasses.replace(cast("Any", config), runtime=runtime))
+    return apply_settings(config, {"runtime.processes": world_size})
 
 
 def _count_ranks(resources: LaunchConfig) -> int:

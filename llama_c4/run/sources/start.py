@@ -18,6 +18,7 @@ from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.origin import find_runs_from, get_source
 from llama_c4.checkpoint.paths import TOKENIZER_FILE
 from llama_c4.checkpoint.weights import StoredWeights
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.tokenizer_files import read_tokens
@@ -146,8 +147,8 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
             f"{expected[:12]} → {digest[:12]}). Name the original, or start a new run without training.source_digest. "
             "An epoch checkpoint never changes."
         )
-    location = replace(cast("Any", config.run), output_dir=str(run_dir.parent), name=run_dir.name or None)
-    check_source_fits(replace(cast("Any", config), run=location), source.origin, source.config)
+    location = {"run.output_dir": str(run_dir.parent), "run.name": run_dir.name or None}
+    check_source_fits(apply_settings(config, location), source.origin, source.config)
     window = source.weights.pretrained.sliding_window if isinstance(source.weights, PretrainedWeights) else None
     if window is not None and config.model.context_length > window:
         raise ConfigError(
