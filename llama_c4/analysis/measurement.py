@@ -15,9 +15,8 @@ from typing import Any, Protocol
 import numpy as np
 
 from llama_c4.analysis.partial_results import Part, try_lock_folder
-from llama_c4.config.errors import TrainingError
 from llama_c4.metrics.records import to_strict
-from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, write_json
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, write_json
 
 
 @dataclass(frozen=True)
@@ -117,12 +116,9 @@ def _write_result(result_path: Path, record: Mapping[str, Any], arrays: Mapping[
     """Write the arrays before the JSON record, whose existence marks the result as complete."""
     if arrays:
         path = result_path.with_suffix(".npz")
-        try:
-            with atomic_write(path) as file:
-                np.savez(file, **arrays)  # type: ignore[arg-type]
-        except OSError as error:
-            num_bytes = sum(array.nbytes for array in arrays.values())
-            raise TrainingError(describe_write_error(path, error, needed_bytes=num_bytes)) from error
+        num_bytes = sum(array.nbytes for array in arrays.values())
+        with explain_write_errors(path, needed_bytes=num_bytes), atomic_write(path) as file:
+            np.savez(file, **arrays)  # type: ignore[arg-type]
     write_json(result_path, record)
 
 

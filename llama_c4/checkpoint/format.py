@@ -34,8 +34,8 @@ from typing import Any, BinaryIO, cast
 import torch
 from torch import Tensor
 
-from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
+from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors
 
 KIND_ORDINARY, KIND_PACKED = "ordinary", "packed"
 FORMAT_VERSIONS = {KIND_ORDINARY: 2, KIND_PACKED: 3}
@@ -113,11 +113,8 @@ def write_checkpoint(
     )
     plain = {name: to_plain(state_dict, key_path=name) for name, state_dict in state_dicts.items()}
     payload = {"index": json.loads(index), "parts": plain}
-    try:
-        with atomic_write(path) as file:
-            return _write(file, payload, index, FORMAT_VERSIONS[kind])
-    except OSError as error:
-        raise TrainingError(describe_write_error(path, error, needed_bytes=count_tensor_bytes(payload))) from error
+    with explain_write_errors(path, needed_bytes=count_tensor_bytes(payload)), atomic_write(path) as file:
+        return _write(file, payload, index, FORMAT_VERSIONS[kind])
 
 
 def _encode_index(index: Mapping[str, Any]) -> bytes:

@@ -14,11 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.config.compose import load_config
-from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.run.code_changes import check_same_code, list_training_digests
 from llama_c4.run.hydra.description import HydraJob, describe_config
-from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, read_json, write_json
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, read_json, write_json
 
 SETTINGS_FILE = "hydra.json"
 CODE_FILE = "code.json"
@@ -28,12 +27,9 @@ ENV_FILE = ".env_copy.json"
 def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
     """Store the Hydra settings of jobs, in the order of their config files. Raises TrainingError if writing fails."""
     if copied_env := {name: value for job in jobs for name, value in job.copied_env.items()}:
-        try:
-            with atomic_write(stage_folder / ENV_FILE) as file:
-                os.fchmod(file.fileno(), 0o600)
-                file.write(json.dumps(copied_env).encode())
-        except OSError as error:
-            raise TrainingError(describe_write_error(stage_folder / ENV_FILE, error, needed_bytes=0)) from error
+        with explain_write_errors(stage_folder / ENV_FILE), atomic_write(stage_folder / ENV_FILE) as file:
+            os.fchmod(file.fileno(), 0o600)
+            file.write(json.dumps(copied_env).encode())
     store_code_digests(stage_folder, [job.config for job in jobs])
     indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
     entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]

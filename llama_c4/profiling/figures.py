@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.profiling.interleave import Result
 from llama_c4.profiling.records import CandidateResult
 from llama_c4.report.plotting.palette import LIGHT_COLORS, MARKERS, get_line_style
 from llama_c4.report.plotting.render import Axes, render_custom_png
-from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors
 
 logger = get_logger(__name__)
 
@@ -25,11 +24,8 @@ def write_figure(path: Path, image: bytes) -> None:
     Raises:
         TrainingError: The file cannot be written.
     """
-    try:
-        with atomic_write(path) as file:
-            file.write(image)
-    except OSError as error:
-        raise TrainingError(describe_write_error(path, error, needed_bytes=len(image))) from error
+    with explain_write_errors(path, needed_bytes=len(image)), atomic_write(path) as file:
+        file.write(image)
     logger.info(f"figure: {path}")
 
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, final
 
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
-from llama_c4.runtime.atomic_io import append_json_line, describe_write_error
+from llama_c4.runtime.atomic_io import append_json_line, explain_write_errors
 
 BENCHMARKS_FILE = Path("outputs/benchmarks.jsonl")
 IGNORED_SETTINGS = ("runtime.device", "evaluation.batch_size")
@@ -69,15 +69,12 @@ def check_output_writable(records: Path, profile: Path | None = None) -> None:
     Raises:
         TrainingError: A path is not writable.
     """
-    path = records
-    try:
+    with explain_write_errors(records):
         records.parent.mkdir(parents=True, exist_ok=True)
         records.open("ab").close()
-        if profile is not None:
-            path = profile
+    if profile is not None:
+        with explain_write_errors(profile):
             profile.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise TrainingError(describe_write_error(path, error, needed_bytes=0)) from error
 
 
 def add_record(records: Path, overrides: Sequence[str], settings: Mapping[str, Any], result: Mapping[str, Any]) -> None:

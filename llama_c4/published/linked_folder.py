@@ -34,14 +34,13 @@ from llama_c4.checkpoint.paths import (
     get_final_path,
     list_steps,
 )
-from llama_c4.config.errors import TrainingError
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.metrics.readers import read_json
 from llama_c4.metrics.records import to_line
 from llama_c4.published.readers.detect import read_foreign_run
 from llama_c4.published.readers.files import ENVIRONMENT_FILE, RECORDS_FILE, RESULT_FILE, SETTINGS_FILE, RunFiles
 from llama_c4.published.readers.tiny_llm import RESOLVED_FILE
-from llama_c4.runtime.atomic_io import describe_write_error, format_strict_json
+from llama_c4.runtime.atomic_io import explain_write_errors, format_strict_json
 from llama_c4.runtime.user_code.record import CODE_FOLDER
 
 LINKED_FOLDERS_DIR = Path("outputs", "caches", "published")
@@ -76,10 +75,8 @@ def as_run_folder(published: Path) -> Path:
         first_record = records.readline()  # distinguishes this run from an earlier run at the same path
     digest = hashlib.sha256(os.fsencode(published) + first_record).hexdigest()[:12]
     linked_folder = LINKED_FOLDERS_DIR / f"{published.name}-{digest}"
-    try:
+    with explain_write_errors(linked_folder):
         link_run(published, linked_folder)
-    except OSError as error:
-        raise TrainingError(describe_write_error(linked_folder, error, needed_bytes=0)) from error
     return linked_folder
 
 

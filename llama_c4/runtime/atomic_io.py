@@ -244,6 +244,15 @@ def read_json(path: Path) -> Any:
         ) from error
 
 
+@contextmanager
+def explain_write_errors(path: Path, *, needed_bytes: int = 0) -> Iterator[None]:
+    """Convert an OSError to a TrainingError that names `path`; see `describe_write_error`."""
+    try:
+        yield
+    except OSError as error:
+        raise TrainingError(describe_write_error(path, error, needed_bytes=needed_bytes)) from error
+
+
 def describe_write_error(path: Path, error: OSError, *, needed_bytes: int) -> str:
     """Format a write error. For a full disk, include the free space and, if known, the required space."""
     reason = f"{path} cannot be written ({error.strerror or error})"

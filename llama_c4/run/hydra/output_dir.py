@@ -13,9 +13,9 @@ from llama_c4.checkpoint.paths import (
     RUN_NAMES,
 )
 from llama_c4.config.dotted_keys import get_dotted
-from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
-from llama_c4.runtime.atomic_io import describe_write_error, remove_temp_files, write_text
+from llama_c4.runtime.atomic_io import explain_write_errors, remove_temp_files, write_text
 
 logger = get_logger(__name__)
 
@@ -63,13 +63,11 @@ def write_output(full_config: DictConfig, output: Path) -> None:
         output / "config.yaml": select_task_config(full_config),
         output / "overrides.yaml": full_config.hydra.overrides.task,
     }
-    try:
+    with explain_write_errors(output):
         if any(path.exists() and not _has_our_header(path) for path in nodes):
             return
         output.mkdir(parents=True, exist_ok=True)
         remove_temp_files(output)
-    except OSError as error:
-        raise TrainingError(describe_write_error(output, error, needed_bytes=0)) from error
     for path, node in nodes.items():
         write_text(path, f"{FILE_HEADER}\n{OmegaConf.to_yaml(node)}")
 

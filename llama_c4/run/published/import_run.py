@@ -23,14 +23,14 @@ from llama_c4.checkpoint.paths import (
     list_steps,
 )
 from llama_c4.config.compose import load_config
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
 from llama_c4.log import get_logger
 from llama_c4.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
 from llama_c4.published.readers.files import RECORDS_FILE
 from llama_c4.results.run_summary import find_run_folders
 from llama_c4.run.state import inspect_run, raise_if_refused
-from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error
+from llama_c4.runtime.atomic_io import atomic_folder, explain_write_errors
 
 logger = get_logger(__name__)
 
@@ -151,18 +151,15 @@ def resolve_resume_folder(path: Path) -> Path:
     if folder.exists():
         raise_if_refused(inspect_run(config, folder))  # it may hold another run
         return folder
-    try:
-        with atomic_folder(folder) as temp_folder:
-            link_run(published.resolve(), temp_folder)
-            for link in (*list_checkpoints(temp_folder), temp_folder / RECORDS_FILE, temp_folder / SCALARS_FILE):
-                if link.is_symlink():
-                    file = link.readlink()
-                    link.unlink()
-                    shutil.copyfile(file, link)
-            if not list_checkpoints(temp_folder):
-                raise CheckpointError(f"--resume={path}: the run was published without a checkpoint to resume from")
-    except OSError as error:
-        raise TrainingError(describe_write_error(folder, error, needed_bytes=0)) from error
+    with explain_write_errors(folder), atomic_folder(folder) as temp_folder:
+        link_run(published.resolve(), temp_folder)
+        for link in (*list_checkpoints(temp_folder), temp_folder / RECORDS_FILE, temp_folder / SCALARS_FILE):
+            if link.is_symlink():
+                file = link.readlink()
+                link.unlink()
+                shutil.copyfile(file, link)
+        if not list_checkpoints(temp_folder):
+            raise CheckpointError(f"--resume={path}: the run was published without a checkpoint to resume from")
     logger.info(f"resuming {published} in {folder}")
     return folder
 

@@ -16,10 +16,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.log import get_logger
-from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, read_json, write_json
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, read_json, write_json
 from llama_c4.runtime.user_code.snapshot import Snapshot
 
 logger = get_logger(__name__)
@@ -108,7 +108,7 @@ def add_versions(folder: Path, snapshots: Mapping[str, Snapshot], *, replace: bo
 
 def _write_copy(folder: Path, snapshot: Snapshot) -> None:
     root, free_bytes, skipped = get_copy_folder(folder, snapshot), MAX_COPY_BYTES, []
-    try:
+    with explain_write_errors(root):
         (folder / CODE_FOLDER).mkdir(exist_ok=True)
         for name, source in snapshot.sources.items():
             if len(source) > free_bytes:
@@ -118,8 +118,6 @@ def _write_copy(folder: Path, snapshot: Snapshot) -> None:
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             with atomic_write(root / name) as file:
                 file.write(source)
-    except OSError as error:
-        raise TrainingError(describe_write_error(root, error, needed_bytes=0)) from error
     if skipped:
         logger.warning(f"{root}: the copy is limited to {MAX_COPY_BYTES >> 20} MiB and omits {', '.join(skipped[:5])}")
 
