@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from llama_c4.runtime.stop_signals import STOP_SIGNALS
+from llama_c4.runtime.torchrun_env import override_environment
 
 RESTORED_ENV_VARS = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 """Environment variables that a run sets, directly or through torch."""
@@ -31,8 +32,7 @@ def restore_process_state() -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(_cleanup.reset, _cleanup.set(stack))
         stack.callback(random.setstate, random.getstate())  # importing rich consumes random numbers
-        for name in RESTORED_ENV_VARS:
-            stack.callback(_restore_variable, name, os.environ.get(name))
+        stack.enter_context(override_environment({name: os.environ.get(name) for name in RESTORED_ENV_VARS}))
         if "" not in sys.path:
             stack.callback(remove_if_present, sys.path, "")  # added to import a user's custom class
         if threading.current_thread() is threading.main_thread():
@@ -57,10 +57,3 @@ def remove_if_present(items: Any, item: object) -> None:
     """Remove an item from a list if present. Unlike restoring a saved copy, this keeps what other code has added."""
     if item in items:
         items.remove(item)
-
-
-def _restore_variable(name: str, value: str | None) -> None:
-    if value is None:
-        os.environ.pop(name, None)
-    else:
-        os.environ[name] = value
