@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -31,13 +30,13 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.profiling.cli import build_benchmark_parser, print_report
 from llama_c4.profiling.interleave import Result, run_interleaved_in_process
-from llama_c4.profiling.local_ranks import run_on_ranks
+from llama_c4.profiling.local_ranks import run_on_ranks, time_slowest_rank
 from llama_c4.profiling.timed_run import CallbackLogger, NoCheckpoints, SyntheticBlocks
 from llama_c4.profiling.workload import compose_cpu_config
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
-from llama_c4.runtime.distributed import DistributedStop, Ranks, init_distributed
+from llama_c4.runtime.distributed import DistributedStop, init_distributed
 from llama_c4.runtime.stop_signals import StopRequest
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.trainer.loop import Stream, train
@@ -96,13 +95,6 @@ def _build_our_loop(config: RunConfig, runtime: Runtime, stream: Stream) -> Cand
     )
 
 
-def _time_slowest_rank(ranks: Ranks, update: Callable[[], object]) -> float:
-    ranks.any(False)  # start together
-    start = time.perf_counter()
-    update()
-    return max(ranks.gather(time.perf_counter() - start))
-
-
 def _measure(config: RunConfig, options: argparse.Namespace) -> dict[str, Result]:
     """Time both candidates on this rank. `loss` is the loss of the trained model, which must agree."""
     ranks = init_distributed()
@@ -112,7 +104,7 @@ def _measure(config: RunConfig, options: argparse.Namespace) -> dict[str, Result
         blocks, rank=ranks.rank, micro_batch_size=options.micro_batch_size, context_length=options.context_length
     )
     candidates = {"ddp": _build_plain_loop(config, runtime, stream), "ours": _build_our_loop(config, runtime, stream)}
-    timed = {name: partial(_time_slowest_rank, ranks, update) for name, (_, update) in candidates.items()}
+    timed = {name: partial(time_slowest_rank, ranks, update) for name, (_, update) in candidates.items()}
     samples = run_interleaved_in_process(timed, rounds=options.rounds, warmup=options.warmup)
     ranks.close()
     with torch.no_grad():

@@ -16,7 +16,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
@@ -29,6 +28,7 @@ import torch
 from llama_c4.data.batch import Batch
 from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.profiling.interleave import Result, run_interleaved_in_process
+from llama_c4.profiling.local_ranks import time_slowest_rank
 from llama_c4.profiling.workload import compose_cpu_config, random_batch
 from llama_c4.run.build import build_engine
 from llama_c4.run.estimate import build_run_plan
@@ -69,13 +69,6 @@ def _build_update(options: argparse.Namespace, ranks: Ranks, override: str) -> t
     return engine, run_update
 
 
-def _time_slowest_rank(ranks: Ranks, function: Callable[[], None]) -> float:
-    ranks.any(False)  # start together
-    start = time.perf_counter()
-    function()
-    return max(ranks.gather(time.perf_counter() - start))
-
-
 def _measure_rank(options: argparse.Namespace, rank: int) -> dict[str, Result]:
     """Join the process group, throttle the link and time the candidates."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
@@ -89,7 +82,7 @@ def _measure_rank(options: argparse.Namespace, rank: int) -> dict[str, Result]:
         exchange.post(parameters, Neighbours(0.5, ((0.5, (1, 0)),)))
         exchange.wait()
 
-    timed = {name: partial(_time_slowest_rank, ranks, f) for name, f in {"send": send, **functions}.items()}
+    timed = {name: partial(time_slowest_rank, ranks, f) for name, f in {"send": send, **functions}.items()}
     time_compute, compute_seconds, rates = timed["compute"], list[float](), list[int]()
 
     def compute_and_throttle() -> float:

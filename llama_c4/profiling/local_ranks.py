@@ -1,9 +1,10 @@
-"""Run a function on several local ranks, in fresh processes."""
+"""Run a function on several local ranks, in fresh processes, and time it."""
 
 from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
@@ -12,6 +13,7 @@ from typing import TypeVar
 
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.runtime.child_process import ChildProcess
+from llama_c4.runtime.distributed import Ranks
 from llama_c4.runtime.torchrun_env import build_rank_environments
 
 T = TypeVar("T")
@@ -47,6 +49,14 @@ def run_on_ranks(function: Callable[[], T], size: int, *, forks: bool = True) ->
         finally:
             for process in processes:
                 process.kill()
+
+
+def time_slowest_rank(ranks: Ranks, function: Callable[[], object]) -> float:
+    """Call a function on every rank, and return the seconds that the slowest rank took."""
+    ranks.any(False)  # start together
+    start = time.perf_counter()
+    function()
+    return max(ranks.gather(time.perf_counter() - start))
 
 
 def _run_rank(function: Callable[[], object], variables: Mapping[str, str], pipe: Connection) -> None:
