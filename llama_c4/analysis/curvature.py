@@ -44,7 +44,7 @@ from llama_c4.dynamics.linear_operators import DiagonalBlock, HookedOperator, Ma
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
-from llama_c4.dynamics.recording.second_order import summarize_density
+from llama_c4.dynamics.recording.second_order import summarize_density, summarize_extremes, summarize_relative
 from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
 
@@ -177,24 +177,15 @@ class CurvatureStudy:
         scalars: JsonScalars = {}
         if self._threshold.has_single_lr:
             scalars["sharpness/raw"] = extremes.top[0].value * self._threshold.lr / 2
-        for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
-            for rank, ritz in enumerate(values, start=1):
-                scalars[f"extremes/{end}_{rank}"] = ritz.value
-                scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
-        return scalars | {"extremes/asymmetry": extremes.asymmetry} | _describe_convergence("extremes", extremes)
+        return scalars | summarize_extremes(extremes) | _describe_convergence("extremes", extremes)
 
     def _measure_relative_sharpness(self, subset: str, state: ResumeState) -> JsonScalars:
         assert self._threshold.scale is not None
         extremes, _ = relative_sharpness(
             self._build_hessian(subset), self._threshold.scale, state=state, **self._lanczos_options()
         )
-        top = extremes.top[0]
-        scalars = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
-        if isinstance(shared_factor := self._threshold.preconditioner, float):
-            scalars["sharpness/preconditioned"] = top.value / shared_factor
-        return {**scalars, "sharpness/relative_asymmetry": extremes.asymmetry} | _describe_convergence(
-            "sharpness", extremes
-        )
+        scalars = summarize_relative(extremes, self._threshold.preconditioner)
+        return scalars | _describe_convergence("sharpness", extremes)
 
     def _measure_preconditioned_sharpness(self, subset: str, scale: Tensor, state: ResumeState) -> JsonScalars:
         """Measure the preconditioned sharpness when the parameters differ in learning rate or momentum.

@@ -20,7 +20,7 @@ from llama_c4.dynamics.estimators.norm_sharpness import Ball, Cube, SpectralBall
 from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.estimators.spectrum import SpectralDensity, spectral_density
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer, dot, norm
-from llama_c4.dynamics.lanczos import extreme_eigenvalues
+from llama_c4.dynamics.lanczos import Extremes, extreme_eigenvalues
 from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
@@ -138,16 +138,20 @@ def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars
 def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
     """Measure the largest and the smallest Hessian eigenvalue with the Lanczos algorithm."""
     extremes, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
-    top, bottom = extremes.top[0], extremes.bottom[0]
-    return {
-        "extremes/top_1": top.value,
-        "extremes/top_1_residual": top.residual,
-        "extremes/bottom_1": bottom.value,
-        "extremes/bottom_1_residual": bottom.residual,
-        "extremes/asymmetry": extremes.asymmetry,
-        **({"sharpness/raw": top.value * context.snapshot.lr / 2} if has_single_lr(context.optimizer) else {}),
-        HVP_COUNT_KEY: float(extremes.products),
-    }
+    scalars = summarize_extremes(extremes)
+    if has_single_lr(context.optimizer):
+        scalars["sharpness/raw"] = extremes.top[0].value * context.snapshot.lr / 2
+    return scalars | {HVP_COUNT_KEY: float(extremes.products)}
+
+
+def summarize_extremes(extremes: Extremes) -> Scalars:
+    """Convert the Hessian's extreme eigenvalues and their residuals to scalars."""
+    scalars = {}
+    for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
+        for rank, ritz in enumerate(values, start=1):
+            scalars[f"extremes/{end}_{rank}"] = ritz.value
+            scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
+    return scalars | {"extremes/asymmetry": extremes.asymmetry}
 
 
 def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
@@ -158,17 +162,16 @@ def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, sta
         return {}
     extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
     shared_factor = compute_preconditioner_factor(context.optimizer, objective.parameters)
-    return {
-        "sharpness/relative": extremes.top[0].value,
-        **(
-            {"sharpness/preconditioned": extremes.top[0].value / shared_factor}
-            if isinstance(shared_factor, float)
-            else {}
-        ),
-        "sharpness/relative_residual": extremes.top[0].residual,
-        "sharpness/relative_asymmetry": extremes.asymmetry,
-        HVP_COUNT_KEY: float(extremes.products),
-    }
+    return summarize_relative(extremes, shared_factor) | {HVP_COUNT_KEY: float(extremes.products)}
+
+
+def summarize_relative(extremes: Extremes, factor: Tensor | float | None) -> Scalars:
+    """Convert the relative sharpness to scalars, with the preconditioned one if all parameters share `factor`."""
+    top = extremes.top[0]
+    scalars = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
+    if isinstance(factor, float):
+        scalars["sharpness/preconditioned"] = top.value / factor
+    return scalars | {"sharpness/relative_asymmetry": extremes.asymmetry}
 
 
 def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
