@@ -6,16 +6,13 @@ parameters with x, and `train()` converts them back. That round trip rounds, so 
 
 from __future__ import annotations
 
-import random
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from llama_c4.optim.combined import list_members
+from llama_c4.runtime.seeding import preserve_rng_state
 
 
 def has_modes(optimizer: torch.optim.Optimizer) -> bool:
@@ -64,15 +61,3 @@ class EvaluationWeights:
         while self._training_weights:
             p, weights = self._training_weights.popitem()
             p.data = weights
-
-
-@contextmanager
-def preserve_rng_state(device: torch.device) -> Iterator[None]:
-    """On exit, restore the global generators of Python, NumPy and torch (for the CPU and this device)."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
-    try:
-        with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002

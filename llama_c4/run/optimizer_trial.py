@@ -32,9 +32,10 @@ from llama_c4.optim.custom import (
     select_matrices,
 )
 from llama_c4.optim.custom_state import build_custom_state, load_custom_state
-from llama_c4.optim.evaluation_weights import EvaluationWeights, preserve_rng_state
+from llama_c4.optim.evaluation_weights import EvaluationWeights
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.optim.state_encoding import UnsupportedState
+from llama_c4.runtime.seeding import preserve_rng_state
 
 NUM_UPDATES = 12
 RESUME_POINTS = (0, 1, 5)

@@ -40,22 +40,28 @@ def fork_global_generators(
         device: Its generator is seeded in addition to the CPU's. None selects the current GPU, if one is in use.
     """
     derived_seed = make_generator(seed, purpose, *counters).initial_seed()
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002 (for third-party code)
     device = device or torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
-    gpus = [device] if device.type == "cuda" else []
-    with torch.random.fork_rng(devices=gpus):
-        try:
-            # All three are Mersenne Twisters, which can produce the same numbers from the same seed.
-            random.seed(derived_seed + 1)
-            np.random.seed(divmod(derived_seed, 2**32))  # noqa: NPY002
-            torch.default_generator.manual_seed(derived_seed)
-            for gpu in gpus:
-                with torch.cuda.device(gpu):
-                    torch.cuda.manual_seed(derived_seed)
+    with preserve_rng_state(device):
+        # All three are Mersenne Twisters, which can produce the same numbers from the same seed.
+        random.seed(derived_seed + 1)
+        np.random.seed(divmod(derived_seed, 2**32))  # noqa: NPY002
+        torch.default_generator.manual_seed(derived_seed)
+        if device.type == "cuda":
+            with torch.cuda.device(device):
+                torch.cuda.manual_seed(derived_seed)
+        yield
+
+
+@contextmanager
+def preserve_rng_state(device: torch.device) -> Iterator[None]:
+    """On exit, restore the global generators of Python, NumPy and torch (for the CPU and this device)."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002 (for third-party code)
+    try:
+        with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
             yield
-        finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)  # noqa: NPY002
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
 
 
 def seed_global_generators(seed: int) -> None:
