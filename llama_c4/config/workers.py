@@ -67,7 +67,7 @@ def select_worker(section: T, worker: int) -> T:
     """Return a config section with each per-worker list replaced by one worker's entry.
 
     Args:
-        section: A frozen dataclass of the schema, such as `optim`.
+        section: A frozen dataclass of the schema whose lists are all per worker, such as `optim`.
         worker: Zero-based worker index.
     """
     values = {name: value[worker] for name, value in vars(section).items() if isinstance(value, tuple)}

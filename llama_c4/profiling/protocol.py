@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast, final
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig, SyncConfig
 from llama_c4.config.workers import select_worker
@@ -61,5 +61,6 @@ class MeasuredRun:
 
 def build_single_model_config(config: RunConfig, worker: int) -> RunConfig:
     """Build the config of an ordinary single model with one worker's hyperparameters and micro-batch size."""
-    branches: dict[str, Any] = {name: select_worker(getattr(config, name), worker) for name in ("optim", "runtime")}
-    return dataclasses.replace(cast("Any", config), topology=cast("Any", SyncConfig)(name="sync"), **branches)
+    seed = config.runtime.seed[worker] if isinstance(config.runtime.seed, tuple) else config.runtime.seed
+    optim, topology = select_worker(config.optim, worker), cast("Any", SyncConfig)(name="sync")
+    return apply_settings(config, {"optim": optim, "runtime.seed": seed, "topology": topology})
