@@ -95,7 +95,7 @@ def check_losses(losses: Losses, seed_variance: SeedVariance | None, *, is_mean:
         if len(messages) > MAX_WARNINGS:
             warnings.append(f"other recipes with {problem}: {len(messages) - MAX_WARNINGS:,}")
     step = infer_rounding_step(loss for runs in finite.values() for loss in runs.values())
-    if seed_variance is not None and step > seed_variance.spread:
+    if finite and seed_variance is not None and step > seed_variance.spread:
         warnings.append(
             f"losses appear rounded to {step:g}, more than the sd across seeds, so differences can be off by {step:g} "
             "beyond their CI. Use more decimals"

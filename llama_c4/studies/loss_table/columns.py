@@ -166,7 +166,8 @@ def find_columns(header: list[str], options: TableOptions, location: str) -> tup
             others = "".join(f", not {header[index]!r}" for index in find_unassigned(_LOSS_HEADINGS[-1])[:3])
             warnings.append(f"losses are read from column {header[loss]!r}{others}; --loss-column selects another")
     seed = detect(*_SEED_HEADINGS, flag="--seed-column") if seed is None else seed
-    count = detect("seeds") if seed is None else None
+    count_headings = ("seeds", "count") if find_unassigned("std") else ("seeds",)  # pandas names them std and count
+    count = detect(*count_headings) if seed is None else None
     if not recipe and (column := detect("recipe", flag="--recipe-column")) is not None:
         recipe = [column]
     for role, headings in _SIZE_HEADINGS.items() if options.has_sizes else ():

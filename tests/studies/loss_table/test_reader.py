@@ -167,6 +167,10 @@ def test_tables_written_by_pandas(read):
     for text in (frame.to_csv(), frame.to_csv(sep=";", decimal=","), frame.to_json(orient="records", lines=True)):
         assert losses(read(text)) == EXPECTED
     means = read(frame.groupby("optimizer").val_loss.agg(seeds="count", loss="mean", std="std").to_csv())
+    assert (
+        read(frame.groupby("optimizer").val_loss.agg(count="count", loss="mean", std="std").to_csv()).losses
+        == means.losses
+    )
     assert means.is_mean and losses(means)["a"] == {"1": 3.375, "2": 3.375}
     assert means.stated_noise is not None
 
