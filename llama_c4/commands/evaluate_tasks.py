@@ -144,6 +144,7 @@ def run_tasks(
         from llama_c4.launch.clusters import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.inference import INSPECTION_OVERRIDES, open_run
+        from llama_c4.run.stored_model import hash_model_code
 
     with _keep_stdout_clean(options):
         suite = _load_suite(options)  # also downloads the datasets for jobs, whose nodes may have no network
@@ -160,7 +161,8 @@ def run_tasks(
             continue
         arguments = {"path": str(run.path), "overrides": overrides, "options": asdict(options), "worker": args.worker}
         arguments |= {"trust_code": args.trust_code, "tasks_digest": suite.digest}
-        call, digest = f"{__name__}:evaluate_tasks", run.tokenizer.fingerprint
+        call = f"{__name__}:evaluate_tasks"
+        digest = run.tokenizer.fingerprint + hash_model_code(run.config.model, trust_code=args.trust_code)
         units.append(WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest))
     if launch is None:
         return 0

@@ -49,7 +49,7 @@ class WorkUnit:
         call: `module:function`. The function returns its output as text, and must be safe to call again at any time.
         arguments: Keyword arguments of the function, as plain JSON values.
         reads: The checkpoint or run folder that the unit reads. If it is modified, the next command reruns the units.
-        digest: Identifies its other input, such as the token cache or the tokenizer. A change has the same effect.
+        digest: Identifies its other input, such as the token cache and the model's code. A change has the same effect.
     """
 
     label: str

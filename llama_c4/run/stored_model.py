@@ -28,9 +28,9 @@ from llama_c4.checkpoint.paths import (
 from llama_c4.config.custom_model import bind_model
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.instantiate import TARGET_KEY, BoundTarget, _Partial, import_target
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes
+from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes, get_digests
 from llama_c4.runtime.process_state import remove_if_present, undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.modules import Module, find_modules
@@ -150,6 +150,13 @@ class _RunFolderGuard:
         spec = PathFinder.find_spec(name, path)
         if spec is not None and spec.origin and (folder := find_enclosing_run(Path(spec.origin))):
             raise ModuleNotFoundError(f"{name} is in the run folder {folder}, which needs {_TRUST}", name=name)
+
+
+def hash_model_code(model: ModelConfig, *, trust_code: bool) -> str:
+    """Return the digest of the user's code that builds a model; "" if the code is built in or the run's own copy."""
+    if trust_code or not isinstance(model, CustomModelConfig):
+        return ""
+    return "".join(get_digests(take_section_snapshots("model", model)).values())
 
 
 def _check_untrusted(model: CustomModelConfig, path: Path) -> None:

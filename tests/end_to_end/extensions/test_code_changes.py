@@ -89,6 +89,15 @@ def test_resuming_needs_an_edit_to_be_accepted_once(lab: Lab) -> None:
     lab.run("evaluate", str(RUN))
 
 
+def test_a_launcher_evaluates_again_after_each_accepted_edit(lab: Lab) -> None:
+    lab.train("run.name=a")
+    lines = []
+    for old, new in (("1.0", "3.0"), ("3.0", "5.0")):
+        lab.edit("lab_scale.py", old, new)
+        lines.append(lab.run("evaluate", str(RUN), ACCEPT, "hydra/launcher=debug").splitlines()[-1])
+    assert lines[0] != lines[1] == lab.run("evaluate", str(RUN)).splitlines()[-1]
+
+
 def test_a_run_that_crashed_without_output_starts_with_the_new_code(lab: Lab) -> None:
     lab.write("lab_loss.py", "class Loss:\n    def __call__(self, logits):\n        return logits.sum(-1) * BUG\n")
     with pytest.raises(NameError):
