@@ -8,21 +8,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
 
 from llama_c4.campaign.candidates import CandidateRun
 from llama_c4.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign
 from llama_c4.campaign.paths import DEFINITION_FILE, stage_folder
-from llama_c4.campaign.plans import PlannedRun, read_candidates, read_plan
+from llama_c4.campaign.plans import read_candidates, read_plan
 from llama_c4.campaign.race import format_race_forecast
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.campaign.results import read_results, write_results
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.tables import format_rankings, format_status_table
 from llama_c4.config.compose import load_config
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count, quote_path
-from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.clusters import load_cluster
@@ -104,12 +104,12 @@ def describe_workload(
 ) -> Workload:
     """Describe a campaign for the checks and the forecast. `accept` accepts edits of the user's code."""
 
-    def apply_policy(run: CandidateRun) -> CandidateRun:
-        config = cast("Any", run.config)
-        return replace(run, config=replace(config, run=replace(config.run, code_change="accept"))) if accept else run
-
+    policy = {"run.code_change": "accept"} if accept else {}
     return Workload(
-        runs={stage: [apply_policy(run) for run in runs] for stage, runs in candidates.items()},
+        runs={
+            stage: [replace(run, config=apply_settings(run.config, policy)) for run in runs]
+            for stage, runs in candidates.items()
+        },
         max_runs={stage: definition.max_runs(stage) for stage in definition.stages},
         outputs=outputs,
         cluster=on,
@@ -158,13 +158,21 @@ def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
     """Check the planned runs with their stored configs, apply accepted edits, and reopen the jobs of deleted runs."""
     folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
 
-    def load(run: PlannedRun) -> Job:
-        location = [format_override("run.output_dir", str((folder / run.run).parent))]  # the campaign may have moved
-        return Job(0, tuple(run.overrides), run.label, load_config(folder / run.config, [policy, *location]))
-
-    stages = build_stages(campaign.definition, on=campaign.on)
-    planned = {stage.name: [load(run) for run in read_plan(folder, stage.name) or ()] for stage in stages}
-    workload = Workload(runs=planned, outputs=folder, cluster=campaign.on, stages=stages, restart_hint=RESTART_HINT)
+    stages, planned, origins = build_stages(campaign.definition, on=campaign.on), dict[str, list[Job]](), set[Path]()
+    for stage in stages:
+        planned[stage.name] = []
+        for run in read_plan(folder, stage.name) or ():
+            config = load_config(folder / run.config, [policy])
+            origins.add(run_folder(config).parents[2].resolve())
+            config = apply_settings(config, {"run.output_dir": str((folder / run.run).parent)})
+            planned[stage.name].append(Job(0, tuple(run.overrides), run.label, config))
+    workload = Workload(runs=planned, outputs=folder, restart_hint=RESTART_HINT)
+    has_work = workload.pending or any(read_plan(folder, name) is None for name in campaign.definition.stages)
+    if has_work and (origin := next(iter(origins - {folder.resolve()}), None)):
+        raise CheckpointError(
+            f"{folder} was set up as {origin}, where its jobs would write their runs. Move it back or replace that "
+            "path with a link to it, or start again in another --folder."
+        )
     workload.require_valid()
 
     def is_current(name: str, slot: int, state: JobState) -> bool:

@@ -60,7 +60,7 @@ def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, r
 def explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
     """Return the reason why a run has no valid final loss, or "" if it has one."""
     if summary is None:
-        return "never started, or failed before creating its run folder"
+        return "never started, failed before creating its run folder, or was deleted"
     if divergence := _describe_divergence(summary):
         return divergence
     if summary.status.get("state") == "failed":

@@ -98,7 +98,7 @@ def run_preflight(
         else _plan_run(args)
     )
     if not (configs := workload.pending):
-        print("all runs are already finished")
+        print("all runs have already finished or diverged")
         return 0
     first_config = next(iter(configs.values()))[0]
     memory_errors = _check_benchmark_memory(first_config) if measure else []
@@ -122,7 +122,7 @@ def run_preflight(
         for stage in workload.stages
         if (hours := hours_by_stage.get(stage.name)) and (reason := check_time_budget(stage.resources, 3600 * hours))
     ]
-    if errors := [*dict.fromkeys((*memory_errors, *workload.rehearse(), *time_errors))]:
+    if errors := [*dict.fromkeys((*workload.rehearse(), *memory_errors, *time_errors))]:
         raise ConfigError(*errors)
     print("all checks passed")
     return 0

@@ -27,7 +27,8 @@ stages:
 
 
 @pytest.fixture(autouse=True)
-def _files(lab):
+def _files(lab, monkeypatch):
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", lambda runs, states: ([None] * len(runs), []))
     write_config("study", CAMPAIGN)
     write_config("hydra/launcher/ours", EXTENDS + "srun_args: [--gres, 'gpu:1', --mpi=none]")
 
