@@ -31,8 +31,9 @@ UNSUPPORTED_FLAGS = {
     ("--config-name", "-cn"): _USE_EXPERIMENT,
     ("--config-path", "-cp"): _USE_EXPERIMENT,
     ("--experimental-rerun",): "Use --resume RUN_FOLDER.",
+    ("--dry-run",): "Use `llama-c4 preflight` with the same arguments.",
 }
-"""Hydra flags that are not supported, with the hint to show for each."""
+"""Flags of Hydra and of other commands that are not supported, with the hint to show for each."""
 
 
 class _RejectFlag(Action):

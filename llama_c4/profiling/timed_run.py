@@ -37,6 +37,7 @@ from llama_c4.run.build import (
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_plan_without_schedule_checks, estimate_run_memory
 from llama_c4.run.memory_fit import resolve_auto
+from llama_c4.run.replica import NoCheckpoints
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory
@@ -70,16 +71,6 @@ def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
         return blocks
     stream_class = SplitStream if config.topology.streams == "split" else SharedStream
     return stream_class(blocks, config.topology.num_workers)
-
-
-@final
-class NoCheckpoints:
-    """No-op implementation of the loop's `Checkpoints` protocol."""
-
-    def save_if_due(self, progress: Progress, update: Update) -> None: ...
-    def save_recovery(self, progress: Progress) -> None: ...
-    def save_recovery_if_due(self, progress: Progress) -> None: ...
-    def save_final(self, progress: Progress) -> None: ...
 
 
 @final

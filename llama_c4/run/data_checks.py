@@ -163,7 +163,7 @@ def open_run_cache(config: RunConfig, overrides: Sequence[str] | None = None) ->
             separator or data class differs from the config.
     """
     try:
-        cache = TokenCache.open(config.data.cache_dir)
+        cache = TokenCache.open(Path(config.data.cache_dir))
         check_cache(cache, config.data, vocab_size=config.model.vocab_size)
     except DataError as error:
         if overrides is None:

@@ -21,6 +21,7 @@ from typing import Any, cast, final
 from llama_c4.checkpoint.header import Position
 from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.resume import index_checkpoints
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.packed_runs import build_pack_config
@@ -39,7 +40,6 @@ from llama_c4.run.checks import check_config, check_inputs
 from llama_c4.run.data_checks import RunInputs, open_run_inputs
 from llama_c4.run.hydra.job import start_job
 from llama_c4.run.lifecycle import Run
-from llama_c4.run.memory_fit import apply_settings
 from llama_c4.run.probes import SharedContext, build_shared_context
 from llama_c4.run.replica import translate_oom_error
 from llama_c4.run.shared_trunk import predict_start
@@ -111,6 +111,8 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
                 outcome = run_job(train_run, log_prefix=f"[{group[0].label}] ")
             else:
                 outcome = run_job(partial(_train_packed, group, stop, outcomes))
+                if outcome.state == "failed":
+                    outcome = outcome._replace(reason="its whole pack failed; see the error above")
             outcomes = {job.label: outcome for job in group} | outcomes
     return {job.label: outcomes[job.label] for job in jobs}
 
@@ -284,9 +286,9 @@ class _Pack:
                 self._fail(member, DivergedError(error.workers[member.lane.worker]))
             return
         except BaseException as error:
-            for member in list(self._active):
+            for member in self._active:
                 member.run.record_failure(error)
-                self._remove(member, JobOutcome.from_error(error))
+                member.run.close(1)
             raise
         for member in list(self._active):
             self._remove(member, run_job(partial(member.end, is_done), log_prefix=f"[{member.label}] "))

@@ -78,7 +78,7 @@ class Replica:
         self.config, self.shared, self.stream, self.engine = config, shared, stream, engine
         self.plan, self.runtime, self.ranks, self.stop = shared.plan, shared.runtime, shared.runtime.ranks, shared.stop
         self.progress, self.logger = Progress(), logger or _NullLogger()
-        self.store: Checkpoints = _NullCheckpoints()
+        self.store: Checkpoints = NoCheckpoints()
         self.probes = build_evaluation_probes(config.topology, config.evaluation, shared)
         self.callbacks = build_callback_runner(
             config, shared, engine, self.progress, path, self.logger.log_record, self.logger.message
@@ -202,8 +202,8 @@ class Replica:
 
 
 @final
-class _NullCheckpoints:
-    """`Checkpoints` for the loop that save nothing. Rank 0 requests what it needs at an agreement point."""
+class NoCheckpoints:
+    """`Checkpoints` for the loop that save nothing."""
 
     def save_if_due(self, progress: Progress, update: Update) -> None: ...
     def save_recovery(self, progress: Progress) -> None: ...

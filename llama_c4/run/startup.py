@@ -6,17 +6,17 @@ import gc
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cache
 
 from torch import Tensor
 
 from llama_c4.checkpoint.origin import get_source
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 from llama_c4.model.fused_llama import check_fast_path
 from llama_c4.run.build import Engine, build_engine, build_training_stream, check_tuning, set_up_run
 from llama_c4.run.checks import collect_errors
@@ -90,11 +90,18 @@ def check_start(
     if not state.resumes:
         return open_start(state.config, inputs, state.folder, source) if get_source(state.config.training) else None
     position, status = check_latest_checkpoint(state.config, state.folder, inputs, precision), read_status(state.folder)
-    if status["state"] == "finished" and position.update < status["update"]:
+    if position.update >= status.get("update", 0):
+        return None
+    if state.action == "extend" and status["state"] == "finished":
         raise CheckpointError(
             f"training.extend=true: {state.folder} has finished after update {status['update']}, but its latest "
             f"checkpoint is at {position}. Restore its final.pt, or start a new run with "
             f"training.branch_from={state.folder}"
+        )
+    if status["state"] in ("interrupted", "finished"):  # a killed or failed run is always ahead of its checkpoint
+        logger.warning(
+            f"{state.folder}: stopped after update {status['update']}, but its latest checkpoint is at {position}, so "
+            f"it loses {format_count(status['update'] - position.update, 'update')}"
         )
     return None
 
@@ -176,14 +183,9 @@ def rehearse_run(state: RunState, inputs: RunInputs | None, *, is_local: bool, i
             return
         config, runtime = set_up_device(state)
         for note in runtime.notes:
-            _log_once(note)
+            log_once(logger.info, note)
         if inputs is not None:
             with assemble_run(state, config, inputs, runtime):
                 pass
 
     return collect_errors(start, lambda: None if is_queued else check_unlocked(state))
-
-
-@cache
-def _log_once(note: str) -> None:
-    logger.info(note)

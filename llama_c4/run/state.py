@@ -17,7 +17,7 @@ from llama_c4.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRU
 from llama_c4.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
 from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError, UserError
-from llama_c4.config.identity import diff_settings, run_folder, select_settings
+from llama_c4.config.identity import diff_settings, recipe_identity, run_folder, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
 from llama_c4.metrics.records import from_strict
@@ -52,6 +52,7 @@ class RunState:
     Attributes:
         reason: The message of a divergence or a refusal.
         code_changes: The edits of the user's code that cause the refusal or restart. Any other action accepts them.
+        result_name: The file with the result of a skipped run. An extension of the run has renamed it.
     """
 
     config: RunConfig
@@ -59,6 +60,7 @@ class RunState:
     action: Action
     reason: str = ""
     code_changes: Sequence[str] = ()
+    result_name: str = RESULT_FILE
 
     @property
     def has_ended(self) -> bool:
@@ -80,7 +82,8 @@ def inspect_run(config: RunConfig, folder: Path | None = None, *, in_sweep: bool
 
     Args:
         folder: None derives the folder from the config.
-        in_sweep: Keep a divergence as the run's outcome. A single run tries again instead.
+        in_sweep: Keep a divergence as the run's outcome, and the result of a run that was extended afterwards. A single
+            run tries again or is refused instead.
     """
     folder = run_folder(config) if folder is None else folder
     try:
@@ -94,14 +97,17 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     if not (folder / CONFIG_FILE).exists():
         return RunState(config, folder, "start")
     status, has_checkpoint = read_status(folder), bool(list_checkpoints(folder))
-    is_finished, is_diverged = status["state"] == "finished", status["state"] == "diverged"
-    may_restart = (is_finished or is_diverged) and config.run.on_finished == "restart"
-    if may_restart and not config.training.extend:  # whatever its recipe
+    is_finished = status["state"] == "finished" and (folder / RESULT_FILE).exists()
+    is_diverged, wants_restart = status["state"] == "diverged", config.run.on_finished == "restart"
+    if wants_restart and (is_finished or is_diverged) and not config.training.extend:  # whatever its recipe
         return RunState(config, folder, "restart")
     changes = diff_settings(select_settings(load_config(folder), "recipe"), select_settings(config, "recipe"))
+    result_name = RESULT_FILE
+    if changes and in_sweep and (earlier := _find_earlier_result(config, folder)):
+        changes, is_finished, result_name = {}, True, earlier.name
     if changes and not (config.training.extend and changes.keys() <= {*BUDGET_KEYS}):
         raise CheckpointError(_describe_other_recipe(config, folder, changes))
-    if may_restart and not changes:
+    if wants_restart and (is_finished or is_diverged) and not changes:
         return RunState(config, folder, "restart")
     if changes and is_finished and not has_checkpoint:
         raise CheckpointError(
@@ -120,12 +126,18 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
                 f"{folder} holds the same run, already finished; set run.on_finished=skip to accept its result, "
                 "run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
             )
-        return RunState(config, folder, "skip", code_changes=edits)
+        return RunState(config, folder, "skip", code_changes=edits, result_name=result_name)
     if is_diverged and in_sweep and not changes:
         reason = f"{status.get('message')} (in an earlier attempt; add run.on_finished=restart to train it again)"
         return RunState(config, folder, "diverged", reason, edits)
     action: Action = "start" if not has_checkpoint else "extend" if changes else "resume"
     return RunState(config, folder, action, code_changes=edits)
+
+
+def _find_earlier_result(config: RunConfig, folder: Path) -> Path | None:
+    """Find the result that this run had before it was extended to a larger budget."""
+    results = folder.glob(f"{RESULT_FILE}.{OLD_LABEL}-*")
+    return next((path for path in results if read_json(path).get("recipe_identity") == recipe_identity(config)), None)
 
 
 def _describe_other_recipe(config: RunConfig, folder: Path, changes: Mapping[str, str]) -> str:
@@ -198,7 +210,8 @@ def prepare_folder(state: RunState) -> None:
     raise_if_refused(state)
     if state.action == "restart":
         with FolderLock(state.folder):
-            if inspect_run(state.config, state.folder).action == "restart":  # another command may have been faster
+            # Another command may have been faster.
+            if inspect_run(state.config, state.folder, in_sweep=True).action == "restart":
                 _rename_folder(state)
     elif state.code_changes:
         accept_changes(state.folder, take_run_snapshots(state.config), state.code_changes)
@@ -240,19 +253,19 @@ def skip_run(state: RunState) -> int:
     """
     if state.action == "diverged":
         raise DivergedError(state.reason)
-    loss = read_json(state.folder / RESULT_FILE).get("loss")
+    loss = read_json(state.folder / state.result_name).get("loss")
     hint = "; run `llama-c4 evaluate` to get one" if list_checkpoints(state.folder) else ""
     result = f"without a final evaluation{hint}" if loss is None else f"loss {loss:.4f}"
-    logger.info(f"{state.folder}: already finished ({result}); nothing to do")
+    extended = "" if state.result_name == RESULT_FILE else " and then extended"
+    logger.info(f"{state.folder}: already finished ({result}){extended}; nothing to do")
     return 0
 
 
-def read_loss(folder: Path) -> float | None:
+def read_loss(folder: Path, result_name: str = RESULT_FILE) -> float | None:
     """Read a run's final validation loss in nats: inf if it diverged, and None if it has no loss."""
-    status = read_status(folder)["state"] if (folder / STATUS_FILE).is_file() else None
-    if status != "finished":
-        return math.inf if status == "diverged" else None
-    loss = from_strict(read_json(folder / RESULT_FILE)).get("loss")
+    if not (folder / result_name).is_file():
+        return math.inf if (folder / STATUS_FILE).is_file() and read_status(folder)["state"] == "diverged" else None
+    loss = from_strict(read_json(folder / result_name)).get("loss")
     if loss is None:
         return None
     return float(loss) if math.isfinite(loss) else math.inf

@@ -83,7 +83,7 @@ def report_outcomes(outcomes: Sequence[tuple[str, JobOutcome]]) -> int:
     """
     stopped = [outcome for _, outcome in outcomes if outcome.state == "stopped"]
     if failures := [
-        f"{name}: {outcome.state}: {outcome.reason or 'reason unknown'}"
+        f"{name}: {'' if outcome.state == 'failed' else f'{outcome.state}: '}{outcome.reason or 'reason unknown'}"
         for name, outcome in outcomes
         if outcome.exit_code and outcome.state != "stopped"
     ]:

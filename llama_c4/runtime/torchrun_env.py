@@ -6,12 +6,11 @@ import os
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache
 
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.world import RankInfo as RankInfo
 from llama_c4.config.world import read_rank_info as read_rank_info
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 TORCHRUN_ENV_VARS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 """The variables that torchrun sets for each process."""
@@ -47,11 +46,10 @@ class _LastFailure:
 last_failure = _LastFailure()
 
 
-@cache
 def warn_once(message: str) -> None:
     """Log a warning once per process, even if it applies to many runs of a sweep, and only on rank 0."""
     if read_rank_info().rank == 0:
-        get_logger(__name__).warning(message)
+        log_once(get_logger(__name__).warning, message)
 
 
 def build_rank_environments(size: int) -> list[dict[str, str]]:

@@ -114,6 +114,7 @@ def test_restart_keeps_every_old_folder_and_logs_its_path(folder, capsys):
         claimed, state = claim_run_folder(config, folder)
         with claimed:
             assert claimed.is_new and state.action == "start"
+            claimed.write_result({})
             claimed.write_status("finished", update=9, targets=90, total_targets=90)
             ids.append(claimed.run_id)
     folders = [folder.with_name(name) for name in ("a.old-1", "a.old-2", "a")]
@@ -138,6 +139,7 @@ def test_ended_run_reports_its_outcome(folder, capsys):
     assert skip_run(state) == 0 and read_loss(folder) is None and "llama-c4 evaluate" in capsys.readouterr().out
     (folder / "final.pt").unlink()
     assert skip_run(state) == 0 and "llama-c4 evaluate" not in capsys.readouterr().out
+    (folder / "result.json").unlink()
     store(folder, "diverged")
     with pytest.raises(DivergedError, match=r"run\.on_finished=restart"):
         skip_run(inspect_run(configure(), in_sweep=True))

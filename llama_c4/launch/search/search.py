@@ -210,6 +210,12 @@ class Search:
         raise_if_refused(*edited, restart_hint=hint)
         for state in edited:
             prepare_folder(state)
+        if stale := [state for state in states if not state.has_ended]:
+            logger.warning(
+                f"study {sweeper.study_name} keeps the losses of {format_count(len(stale), 'trial')} whose runs are "
+                f"gone or set to restart, such as {stale[0].folder}, even if your code has changed. To train them "
+                "again, choose another hydra.sweeper.study_name."
+            )
 
     def launch_trials(self, batch: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
         """Train the trials (given by their overrides) that have no result yet, and return one result per trial."""
@@ -268,9 +274,11 @@ class Search:
     def _collect_result(self, trial: _Trial, outcomes: Mapping[int, JobOutcome]) -> JobReturn:
         job, name = trial.job, f"trial {trial.number} ({' '.join(trial.overrides)})"
         result = JobReturn(overrides=list(trial.overrides), status=JobStatus.COMPLETED)
-        result.return_value = trial.loss = math.inf if job is None else read_loss(run_folder(job.config))
         if job is None:
+            result.return_value = trial.loss = math.inf
             return result
+        state = inspect_run(job.config, in_sweep=True)
+        result.return_value = trial.loss = read_loss(state.folder, state.result_name)
         result.cfg = cast("DictConfig", OmegaConf.create(to_yaml(job.config)))
         result.working_dir = str(run_folder(job.config))
         if trial.loss is None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle, islice
@@ -17,7 +18,7 @@ from llama_c4.config.compose import get_selected_choices, prepend_sweep_axes, re
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.interpolation import read_unresolved
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.world import read_rank_info
@@ -40,10 +41,11 @@ from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
 from llama_c4.run.checks import check_config
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.hydra.job import check_job_settings, load_callbacks
+from llama_c4.run.hydra.description import describe_jobs
+from llama_c4.run.hydra.job import check_job_settings, load_callbacks, read_jobs
 from llama_c4.run.hydra.job_logging import configure_logging
 from llama_c4.run.hydra.settings import read_logging
-from llama_c4.run.state import prepare_folder
+from llama_c4.run.state import inspect_run, prepare_folder
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 
 logger = get_logger(__name__)
@@ -114,6 +116,8 @@ def read_sweep(overrides: list[str]) -> Sweep:
         check_same_sweeper(config, job_config, job.label)
         if launcher is None:
             check_plugin_launcher(job_config)
+    if launcher == "packed":
+        read_jobs(describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs), packed=True)
     if launcher != "basic" or space is not None:
         check_single_submitter("the same search" if launcher == "basic" else "the same jobs")
     if launcher is not None and launch is not None:
@@ -164,17 +168,28 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
             return sweep.search.run(partial(_run_jobs, sweep, train)) if sweep.search else _run_grid(sweep, train)
         finally:
             callbacks.on_multirun_end(**callback_args)
+            if _would_restart_again(sweep) and not isinstance(sys.exception(), UserError):
+                logger.warning(
+                    "to resume or monitor this sweep, repeat the command without run.on_finished=restart, which would "
+                    "train its finished runs again"
+                )
+
+
+def _would_restart_again(sweep: Sweep) -> bool:
+    """Check whether a sweep that has restarted its runs may have to be repeated, as other messages advise."""
+    configs = [job.config for job in sweep.jobs if job.config.run.on_finished == "restart"]
+    if sweep.search:  # its jobs are only examples, but it raises SystemExit unless it is complete
+        return bool(configs) and sys.exception() is not None
+    return any(inspect_run(config).action != "restart" for config in configs)
 
 
 @contextmanager
 def _silence_launch_logs() -> Iterator[None]:
-    launch_logger = logging.getLogger("llama_c4.launch")
-    level = launch_logger.level
-    launch_logger.setLevel(logging.CRITICAL)
-    try:
+    with ExitStack() as stack:
+        for silenced in map(logging.getLogger, ("llama_c4.launch", "llama_c4.runtime.outcome")):
+            stack.callback(silenced.setLevel, silenced.level)
+            silenced.setLevel(logging.CRITICAL)
         yield
-    finally:
-        launch_logger.setLevel(level)
 
 
 def _run_grid(sweep: Sweep, train: Train) -> int:

@@ -132,12 +132,7 @@ def activate_jobs(
     Raises:
         ConfigError: A Hydra setting is invalid, or cannot be used by jobs that share a process.
     """
-    configs, settings = [build_full_config(job) for job in jobs], []
-    for job, config in zip(jobs, configs, strict=True):
-        with override_environment(job.copied_env), use_as_hydra_config(config):
-            settings.append(read_job_settings(config))
-    if packed:
-        _check_packable(settings)
+    configs, settings = read_jobs(jobs, packed=packed)
     process_settings, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, read_rank_info().rank == 0
     with ExitStack() as stack:
         if is_rank_zero:
@@ -162,6 +157,17 @@ def activate_jobs(
             active.append(ActiveJob(job, job.folder, config, job_settings, callbacks, log, task))
         stack.callback(_active.reset, _active.set(active))
         yield active
+
+
+def read_jobs(jobs: Sequence[HydraJob], *, packed: bool) -> tuple[list[DictConfig], list[JobSettings]]:
+    """Build each job's full config and read its settings. See `activate_jobs` for `packed` and the errors."""
+    configs, settings = [build_full_config(job) for job in jobs], []
+    for job, config in zip(jobs, configs, strict=True):
+        with override_environment(job.copied_env), use_as_hydra_config(config):
+            settings.append(read_job_settings(config))
+    if packed:
+        _check_packable(settings)
+    return configs, settings
 
 
 def _check_packable(settings: Sequence[JobSettings]) -> None:

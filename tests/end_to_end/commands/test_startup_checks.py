@@ -145,6 +145,15 @@ def test_sweeps_and_campaigns_reject_it_before_any_job(name, case, capsys):
     assert fragment in "".join(capsys.readouterr()) and not Path("outputs").exists()
 
 
+def test_setting_that_the_launcher_rejects_is_found_before_any_restart(case, capsys):
+    finish(case)
+    before = read_tree()
+    for command in ("train", "preflight"):
+        packed = ["hydra/launcher=packed", "hydra.job.chdir=true", "run.on_finished=restart"]
+        assert main([command, "-m", *case.micro, *packed]) == 2 and "hydra.job.chdir" in capsys.readouterr().err
+    assert read_tree() == before
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["debug", "slurm"])
 def test_dry_run_reports_an_edited_model_for_any_launcher(launcher, case, capsys):

@@ -14,7 +14,7 @@ import torch
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import compose_config
 from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
-from llama_c4.run.packed_runs import PackedRun, run_pack
+from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.folder_lock import FolderLock
@@ -143,7 +143,7 @@ def test_out_of_memory_error_names_the_micro_batch_size(
 
     monkeypatch.setattr(PackedEngine, "accumulate", accumulate)
     pattern = r"CUDA out of memory.*training\.micro_batch_size"
-    assert all(re.search(pattern, outcome.reason) for outcome in run_pack(jobs(micro_cache, tmp_path)).values())
+    assert train_pack(jobs(micro_cache, tmp_path)) == dict.fromkeys(LANES, 1)
     for label in LANES:
         status = read_status(tmp_path / label)
         assert status["state"] == "failed" and re.search(pattern, status["message"])
@@ -181,15 +181,15 @@ def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path,
 
 
 @pytest.mark.parametrize("lanes", [LANES, {"a": LANES["a"]}])
-def test_rejected_pack_leaves_no_folder(lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path) -> None:
+def test_rejected_pack_leaves_no_folder(lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path, capsys) -> None:
     together = jobs(micro_cache, tmp_path / "packed", "training.total_tokens=22400", lanes=lanes)
-    assert all(code == 2 and "1400 sequences" in reason for _, reason, code in run_pack(together).values())
+    assert train_pack(together) == dict.fromkeys(lanes, 2) and "1400 sequences" in capsys.readouterr().err
     assert not (tmp_path / "packed").exists()
 
 
-def test_settings_tuned_for_another_machine_are_rejected(micro_cache: Path, tmp_path: Path) -> None:
-    outcomes = run_pack(jobs(micro_cache, tmp_path / "packed", "runtime.tuned_for=another machine"))
-    assert all(code == 2 and re.search("tuned.*another machine", reason) for _, reason, code in outcomes.values())
+def test_settings_tuned_for_another_machine_are_rejected(micro_cache: Path, tmp_path: Path, capsys) -> None:
+    exit_codes = train_pack(jobs(micro_cache, tmp_path / "packed", "runtime.tuned_for=another machine"))
+    assert exit_codes == dict.fromkeys(LANES, 2) and re.search("tuned.*another machine", capsys.readouterr().err)
     assert not (tmp_path / "packed").exists()
 
 

@@ -27,6 +27,7 @@ from tests.warm_start import WarmStart
 
 PAGE = 4096
 NO_SPACE = "No space left on device"
+UNKNOWN_FREE_SPACE = ("llama_c4.run.disk_space.read_free_bytes", lambda path: None)  # as if the disk filled up later
 EPOCH_CHECKPOINTS = [
     "training.checkpoint_policy=interval",
     "training.checkpoint_every_epochs=1",
@@ -78,12 +79,16 @@ def reference_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -
 @pytest.mark.slow
 @pytest.mark.parametrize("pages", [0, 3, 8, 40, 80])
 def test_run_fails_cleanly_on_a_full_disk_and_resumes(
-    pages: int, micro: list[str], reference_run: Path, small_disk: Path, train: Command
+    pages: int, micro: list[str], reference_run: Path, small_disk: Path, monkeypatch: pytest.MonkeyPatch, capsys
 ) -> None:
     command = [*micro, *EPOCH_CHECKPOINTS, f"run.output_dir={small_disk / 'runs'}"]
     folder = small_disk / "runs" / "micro"
     ballast = fill(small_disk, free_pages=pages)
-    failed = train(*command)
+    if pages <= 8:  # less than one checkpoint
+        assert train_main(command) == 2 and "one checkpoint needs" in capsys.readouterr().err and not folder.exists()
+    monkeypatch.setattr(*UNKNOWN_FREE_SPACE)
+    capsys.readouterr()
+    failed = subprocess.CompletedProcess(command, train_main(command), *capsys.readouterr())
     assert failed.returncode == 1, failed.stderr
     assert f"{folder}/" in failed.stderr and NO_SPACE in failed.stderr
     assert re.search(r"\d (bytes|KiB) free", failed.stderr)
@@ -100,8 +105,9 @@ def test_run_fails_cleanly_on_a_full_disk_and_resumes(
 
 @pytest.mark.slow
 def test_no_measurement_is_lost_on_a_full_disk(
-    micro: list[str], small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    micro: list[str], small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
+    monkeypatch.setattr(*UNKNOWN_FREE_SPACE)
     measurements = ["dynamics.norms=1", "dynamics.updates=1", "dynamics.gradients=1"]
     overrides = [*micro, *measurements, "logging.progress=off", "evaluation.full_at_end=false"]
     assert train_main(overrides) == 0

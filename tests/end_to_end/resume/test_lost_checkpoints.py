@@ -38,3 +38,20 @@ def test_unfinished_run_starts_again_and_keeps_its_records(micro, tmp_path, caps
     assert (run / "metrics.jsonl.old-1").read_bytes() == metrics
     assert all((run / "gradients.old-1" / path.name).read_bytes() == data for path, data in gradients.items())
     assert [record["update"] for record in records(run) if record["kind"] == "train"] == [2, 4, 6, 8, 10]
+
+
+def test_run_that_falls_back_to_an_earlier_checkpoint_warns(micro, tmp_path, capsys):
+    run = tmp_path / "runs" / "micro"
+    assert run_training(compose_config([*micro, *SHORT, "training.checkpoint_policy=interval"]), stop=StopAt(24)) == 75
+    num_lost = json.loads((run / "status.json").read_text())["update"] - 5  # the first epoch has five updates
+    shutil.rmtree(run / "rescue")
+    assert num_lost > 0 and main(["train", "--resume", str(run)]) == 0
+    assert f"loses {num_lost} update" in capsys.readouterr().err
+
+
+def test_missing_result_is_written_again_from_the_final_checkpoint(micro, tmp_path):
+    result = tmp_path / "runs" / "micro" / "result.json"
+    assert main(["train", *micro, *SHORT]) == 0
+    loss = json.loads(result.read_text())["loss"]
+    result.unlink()
+    assert main(["train", *micro, *SHORT]) == 0 and json.loads(result.read_text())["loss"] == loss

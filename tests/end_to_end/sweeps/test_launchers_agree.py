@@ -149,3 +149,46 @@ def test_edit_of_the_built_in_model_that_training_would_ignore_is_rejected(launc
     monkeypatch.setattr("llama_c4.launch.sweeps.packed_sweep.plan_packs", lambda runs: [runs])  # no child process
     assert launch([1e-3, 2e-3]) == 1
     assert "fused_llama.py" in capsys.readouterr().err and not find_folders()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launch", ["basic", "debug", "campaign"], indirect=True)
+def test_run_that_was_extended_afterwards_does_not_block_the_others(launch):
+    lrs, constant = [1e-3, 2e-3], ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
+    assert launch(lrs, *constant) == 0
+    extended, deleted = (find_folders()[lr] for lr in lrs)
+    assert main(["train", "--resume", str(extended), "training.extend=true", "training.total_tokens=1120"]) == 0
+    attempts = read_attempts(extended)
+    shutil.rmtree(deleted)
+    assert launch(lrs, *constant) == 0
+    assert describe_change(extended, attempts) == "nothing" and describe_change(deleted, []) == "started"
+
+
+@pytest.mark.parametrize("launch", ["basic"], indirect=True)
+def test_unfinished_restart_says_how_to_resume(launch, capsys):
+    assert launch([1e-3], "run.on_finished=restart") == 0 and "without" not in capsys.readouterr().err
+    assert launch([1e-3], "run.on_finished=restart", "training.stop_after_minutes=1e-9") == 75
+    assert "without run.on_finished=restart" in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launch", ["campaign"], indirect=True)
+def test_copied_campaign_does_not_train_into_the_original(launch, capsys):
+    assert launch([1e-3]) == 0
+    (folder,) = find_folders().values()
+    copy = shutil.copytree("outputs/campaigns/c", "copy")
+    assert main(["resume", copy]) == 0
+    for path in (folder, Path(copy, "runs")):
+        shutil.rmtree(path)
+    assert main(["resume", copy]) == 2 and "was set up as" in capsys.readouterr().err and not find_folders()
+
+
+@pytest.mark.parametrize("launch", ["campaign"], indirect=True)
+def test_campaign_is_checked_with_its_new_resources(launch, monkeypatch):
+    assert launch([1e-3], "hydra.launcher.code_change=refuse") == 0
+    monkeypatch.setattr(
+        "llama_c4.launch.debug.DebugCluster.check_stages",
+        lambda self, stages: ["rejected" for stage in stages if stage.resources.code_change == "refuse"],
+    )
+    assert launch([1e-3], "hydra.launcher.code_change=refuse") == 2
+    assert launch([1e-3], "hydra.launcher.code_change=tell") == 0

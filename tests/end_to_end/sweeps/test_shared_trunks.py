@@ -16,7 +16,7 @@ from llama_c4.run import shared_trunk, trunk_rules
 from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import Command, Start, micro_overrides, text_overrides
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 
 pytestmark = pytest.mark.slow
 
@@ -127,21 +127,21 @@ def test_a_run_stopped_around_the_end_of_its_trunk_still_saves_it(
 
 
 def test_a_pack_shares_trunks_even_if_only_some_runs_have_one(micro_cache: Path, tmp_path: Path) -> None:
-    def train_pack(runs: Path, budget: int, lrs: list[float], *extra: str, stop_at: int | None = None) -> set[int]:
+    def train_lanes(runs: Path, budget: int, lrs: list[float], *extra: str, stop_at: int | None = None) -> set[int]:
         lanes = [overrides(micro_cache, runs, budget, f"optim.lr={lr}", f"run.name={budget}-{lr}") for lr in lrs]
         jobs = [PackedRun(str(i), compose_config([*lane, *extra])) for i, lane in enumerate(lanes)]
         return set(train_pack(jobs, stop=StopAt(stop_at)).values())
 
     lrs = [0.001, 0.002, 0.004]
-    assert train_pack(tmp_path / "scratch", LONG, lrs, SCRATCH) == train_pack(tmp_path, SHORT, lrs[:2]) == {0}
-    assert train_pack(tmp_path, LONG, lrs, stop_at=5) == {75} and train_pack(tmp_path, LONG, lrs) == {0}
+    assert train_lanes(tmp_path / "scratch", LONG, lrs, SCRATCH) == train_lanes(tmp_path, SHORT, lrs[:2]) == {0}
+    assert train_lanes(tmp_path, LONG, lrs, stop_at=5) == {75} and train_lanes(tmp_path, LONG, lrs) == {0}
     starts = [read_start(tmp_path / f"{LONG}-{lr}") for lr in lrs]
     assert starts == [(f"{SHORT}-0.001", 5), (f"{SHORT}-0.002", 5), (None, 0)]
     for lr in lrs[:2]:
         assert_same_run(tmp_path / f"{LONG}-{lr}", tmp_path / "scratch" / f"{LONG}-{lr}")
 
     (tmp_path / f"{SHORT}-0.001" / "trunk.pt").write_bytes(b"")
-    assert train_pack(tmp_path, MIDDLE, lrs[:2]) == {0}
+    assert train_lanes(tmp_path, MIDDLE, lrs[:2]) == {0}
     assert [read_start(tmp_path / f"{MIDDLE}-{lr}") for lr in lrs[:2]] == [(None, 0)] * 2
     assert "other runs of the pack have none" in (tmp_path / f"{MIDDLE}-0.002" / "run.log").read_text()
 

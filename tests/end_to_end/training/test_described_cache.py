@@ -17,8 +17,8 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
+from llama_c4.log import log_once
 from llama_c4.run.data_checks import open_run_inputs
-from llama_c4.runtime.torchrun_env import warn_once
 
 SIZE = ["model=tiny", "model.context_length=32", "training.batch_tokens=1024", "training.total_tokens=4096"]
 TEXTS = ["data=files", "data.files=texts", "model.vocab_size=280", "data.shard_tokens=4000"]
@@ -94,7 +94,7 @@ def test_prepare_detects_changed_files(texts: Path, capsys: pytest.CaptureFixtur
 def test_moved_or_edited_sources_are_checked_against_the_default_cache(
     texts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    warn_once.cache_clear()
+    log_once.cache_clear()
     overrides = [*SIZE, *TEXTS]
     assert main(["prepare", *overrides]) == 0
     shutil.copytree(texts, "copy")

@@ -101,15 +101,14 @@ def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_p
 
 
 @pytest.mark.slow
-def test_rows_without_a_checkpoint_are_truncated_even_with_dynamics_off(micro: list[str], tmp_path: Path) -> None:
+def test_rows_without_a_checkpoint_are_set_aside_even_with_dynamics_off(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "dynamics=basic"], stop_at=9) == 75
     for state in (tmp_path / "runs" / "micro" / "rescue").glob("*.pt"):
         state.unlink()
-    assert measured(tmp_path / "runs" / "micro")["dynamics/scalars.jsonl"]
+    assert (rows := (tmp_path / "runs/micro/dynamics/scalars.jsonl").read_bytes())
     assert run([*micro, *WHOLE_SET, "dynamics=off"]) == 0
-    actual = measured(tmp_path / "runs" / "micro")
-    kept = {name for name in actual if not name.startswith("dynamics/probe_set_")}
-    assert kept == {"dynamics/scalars.jsonl", "dynamics/units.json"} and not actual["dynamics/scalars.jsonl"]
+    assert not measured(tmp_path / "runs" / "micro")
+    assert (tmp_path / "runs/micro/dynamics.old-1/scalars.jsonl").read_bytes() == rows
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import math
 import random
+import shutil
 import signal
 from pathlib import Path
 
@@ -112,6 +113,8 @@ def test_a_stored_study_resumes_without_abandoned_or_repeated_trials(name, capsy
     assert [trial.params["optim.lr"] for trial in trials] == list(dict.fromkeys(train.lrs))
     best = train.configs[train.lrs.index(summary.best_trial.params["optim.lr"])]
     assert str(run_folder(best)) in capsys.readouterr().out
+    shutil.rmtree(run_folder(best))
+    assert search(train, 6, *overrides) == 0 and "losses of 1 trial whose runs are gone" in capsys.readouterr().err
 
 
 @pytest.mark.slow
