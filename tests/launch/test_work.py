@@ -70,7 +70,7 @@ def test_only_failed_units_are_reported_and_rerun(run: Run, tmp_path: Path, caps
     assert "b: the disk is full\nc: ZeroDivisionError: a bug" in captured.err and "last is done" in captured.out
     assert run("works", "fails_once", "breaks", "works", num_jobs=1) == 1
     captured = capsys.readouterr()
-    assert "measure 0: failed: c: ZeroDivisionError" in captured.err and "the disk" not in captured.err
+    assert "measure 0: c: ZeroDivisionError" in captured.err and "the disk" not in captured.err
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "d", "last")] == [1, 2, 2, 1, 1]
 
 

@@ -39,7 +39,7 @@ def write(finished, tmp_path):
             run = shutil.copytree(finished, folder / f"{name}-{seed}")
             config = (run / "config.yaml").read_text().replace("lr: 0.004", f"lr: {lr}")
             (run / "config.yaml").write_text(
-                config.replace("seed: 42,", f"seed: {seed},").replace("name: one", "name: null")
+                config.replace("  seed: 42\n", f"  seed: {seed}\n").replace("name: one", "name: null")
             )
             for file, fields in (("result.json", {"loss": loss}), ("status.json", {"run_id": f"{name}-{seed}"})):
                 (run / file).write_text(json.dumps(json.loads((run / file).read_text()) | fields))
