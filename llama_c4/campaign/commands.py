@@ -103,7 +103,6 @@ def describe_workload(
     accept: bool = False,
 ) -> Workload:
     """Describe a campaign for the checks and the forecast. `accept` accepts edits of the user's code."""
-
     policy = {"run.code_change": "accept"} if accept else {}
     return Workload(
         runs={
@@ -157,13 +156,12 @@ def resume(folder: Path, overrides: Sequence[str] = ()) -> int:
 def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
     """Check the planned runs with their stored configs, apply accepted edits, and reopen the jobs of deleted runs."""
     folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
-
     stages, planned, origins = build_stages(campaign.definition, on=campaign.on), dict[str, list[Job]](), set[Path]()
     for stage in stages:
         planned[stage.name] = []
         for run in read_plan(folder, stage.name) or ():
             config = load_config(folder / run.config, [policy])
-            origins.add(run_folder(config).parents[2].resolve())
+            origins.add(run_folder(config).parents[2].resolve())  # CAMPAIGN/runs/STAGE/RUN
             config = apply_settings(config, {"run.output_dir": str((folder / run.run).parent)})
             planned[stage.name].append(Job(0, tuple(run.overrides), run.label, config))
     workload = Workload(runs=planned, outputs=folder, restart_hint=RESTART_HINT)

@@ -88,7 +88,7 @@ def run_training(
 
 
 def _agree_on_inputs(state: RunState, inputs: RunInputs | None, ranks: Ranks) -> tuple[RunState, RunInputs | None]:
-    """Adopt rank 0's view of the run folder, check the config and the inputs, and compare them across the ranks.
+    """Adopt rank 0's view of the run folder, check the inputs, and compare them across the ranks.
 
     Returns:
         The run's state, and its inputs unless it has ended.

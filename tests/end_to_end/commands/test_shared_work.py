@@ -82,8 +82,8 @@ def test_failed_part_is_reported_and_other_checkpoints_finish(
     command = ["analyse", "outputs/a", "outputs/b", *SHORT, "--on", "debug"]
     assert main(command) == 1
     output = capsys.readouterr()
-    assert "analyse 0: failed: outputs/a/final.pt, alignment_seen, noise_0000: the disk is full" in output.err
-    assert "results 0: failed: outputs/a/final.pt: parts of alignment_seen" in output.err
+    assert "analyse 0: outputs/a/final.pt, alignment_seen, noise_0000: the disk is full" in output.err
+    assert "results 0: outputs/a/final.pt: parts of alignment_seen" in output.err
     assert output.out.count("curvature") == 2 and len(results(outputs / "b")) == 3
     assert main(command) == 0
     assert results(outputs / "a") == results(outputs / "b")
