@@ -73,7 +73,7 @@ class RunState:
         return self.action in ("resume", "extend")
 
     def ended_as(self, job_state: JobState) -> bool:
-        """Check whether the run has ended in the way that a job's record says, so that the job need not run again."""
+        """Check whether the run's outcome matches a job's recorded state, so that the job need not run again."""
         return (self.action, job_state) in (("skip", "succeeded"), ("diverged", "diverged"))
 
 
