@@ -65,10 +65,10 @@ test-all: test test-slow  ## run all tests
 test-fast: test
 
 # Downloads 2 GB: a CUDA build of torch without NVIDIA's libraries.
-null-device: .null_device/.made  ## build a mock CUDA device that counts kernel launches, synchronizations and memory
+null-device: .null_device/.made  ## build the emulated GPU, on which `make test-slow` runs the CUDA and NCCL code
 
-.null_device/.made: $(SETUP) tests/null_device/set_up.py tests/null_device/null_device.cpp
-	$(BIN)/python tests/null_device/set_up.py .null_device
+.null_device/.made: $(SETUP) $(wildcard tests/emulated_gpu/library/*.*)
+	$(BIN)/python tests/emulated_gpu/library/build.py .null_device
 	@touch $@
 
 lint: $(SETUP)  ## check formatting, style, types and import layers

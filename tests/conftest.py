@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.emulated_gpu.machine import LIBRARY, EmulatedGpus
 from tests.fake_runs import outputs
 from tests.hub_guard import forbid_remote_requests
 from tests.launch.slurm.fixtures import (
@@ -71,6 +72,15 @@ def warm() -> Iterator[WarmStart]:
     """A fork server that starts commands without the import time."""
     with WarmStart() as warm:
         yield warm
+
+
+@pytest.fixture(scope="session")
+def emulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmulatedGpus]:
+    """A fork server like `warm`, whose commands run on emulated GPUs. Skips the test unless they are built."""
+    if not LIBRARY.exists():
+        pytest.skip("needs the emulated GPU: make null-device")
+    with EmulatedGpus(tmp_path_factory.mktemp("emulated")) as emulated:
+        yield emulated
 
 
 @pytest.fixture(scope="session")

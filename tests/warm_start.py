@@ -115,15 +115,15 @@ for line in sys.stdin:
 
 
 class WarmStart:
-    """The fork server. Use it as a context manager."""
+    """The fork server. Use it as a context manager. `variables` apply to its imports."""
 
-    def __init__(self) -> None:
+    def __init__(self, variables: Mapping[str, str] | None = None) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="llama_c4-warm-")
         self._started: list[Started] = []
         self._reserved_ports: list[socket.socket] = []
         self._process = subprocess.Popen(
             [sys.executable, "-c", PARENT],
-            env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)},
+            env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), **(variables or {})},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

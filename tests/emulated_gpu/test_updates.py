@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = [pytest.mark.null_device, pytest.mark.slow]
+pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
 Trained = Callable[..., dict[str, Any]]
 TINY = "model=tiny model.num_layers=2"
@@ -63,20 +63,3 @@ def test_a_whole_update_is_one_graph(trained: Trained, overrides: str) -> None:
     *_, last = trained(6, f"{overrides} runtime.cuda_graph=true")["updates"]
     assert (last["replays"], last["waits"], last["faults"]) == (1, 0, 0)
     assert last["launches"] <= 40
-
-
-def test_null_device_rejects_calls_forbidden_during_capture(device: Callable[..., str]) -> None:
-    """Without this, the previous test could pass vacuously."""
-    program = """
-import torch
-x, other = torch.ones(8, device="cuda"), torch.cuda.Stream()
-event = other.record_event()
-for work in (x.sum().item, torch.cuda.synchronize, lambda: x.copy_(torch.ones(8)), event.wait, lambda: x.add_(1)):
-    try:
-        with torch.cuda.graph(torch.cuda.CUDAGraph()):
-            work()
-        print("recorded")
-    except RuntimeError:
-        print("rejected")
-"""
-    assert device("-c", program).split() == ["rejected"] * 4 + ["recorded"]

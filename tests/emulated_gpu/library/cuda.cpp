@@ -1,15 +1,17 @@
-// A CUDA device that computes nothing: a stub for NVIDIA's driver, runtime and cuBLAS.
+// A stub for NVIDIA's driver, runtime and cuBLAS.
 //
-// Device memory is host memory. Copies are performed; kernels are counted but not run, so their outputs stay
-// unchanged. Calls that CUDA forbids during graph capture fail as documented. `set_up.py` generates all other
-// functions as no-ops that return success.
+// Device memory is host memory. Copies are performed; kernels are counted but not run (operators.py computes their
+// results). Calls that CUDA forbids during graph capture fail as documented. `build.py` generates all other functions
+// as no-ops that return success.
 //
-// It reports an H200, unless NULL_DEVICE_SM (compute capability, such as 75) and NULL_DEVICE_MIB (memory) are set.
+// The machine has EMULATED_GPUS devices (default: 1), of which CUDA_VISIBLE_DEVICES may select some by number. Each is
+// an H200, unless EMULATED_GPU_SM (compute capability, such as 75) and EMULATED_GPU_MIB (memory) are set.
 
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <atomic>
 #include <cstdio>
@@ -17,27 +19,43 @@
 #include <cstring>
 #include <map>
 #include <mutex>
+#include <sstream>
+#include <string>
+#include <vector>
 
-#pragma GCC visibility push(default)
+#include "emulator.h"
 
-extern "C" {  // read by the tests
-std::atomic<long> null_launches;  // kernels, copies and fills launched individually by the host
-std::atomic<long> null_waits;     // host synchronizations
-std::atomic<long> null_replays;   // graph replays
-std::atomic<long> null_faults;    // forbidden calls during graph capture
+extern "C" {  // see controls.py
+std::atomic<long> emulated_launches, emulated_waits, emulated_replays, emulated_faults, emulated_contexts;
+std::atomic<long> emulated_computes_values, emulated_blocks_launches;
 }
 
 namespace {
 
 struct Stream { long capture = 0; };  // id of the capture that the stream last joined
 struct Event { long capture = 0; };
-struct Block { size_t bytes; cudaMemoryType type; };
+struct Block { size_t bytes; cudaMemoryType type; int device; };
 
 long setting(const char* name, long fallback) { return getenv(name) ? atol(getenv(name)) : fallback; }
-int capability() { return setting("NULL_DEVICE_SM", 90); }
-size_t total_bytes() { return setting("NULL_DEVICE_MIB", 141 << 10) << 20; }
+int capability() { return setting("EMULATED_GPU_SM", 90); }
+size_t total_bytes() { return setting("EMULATED_GPU_MIB", 141 << 10) << 20; }
 int shared_bytes() { return (capability() >= 90 ? 227 : capability() >= 80 ? 99 : 64) << 10; }
 
+// The machine's numbers of the devices that this process sees.
+std::vector<int> list_visible_devices() {
+  std::vector<int> devices;
+  int count = setting("EMULATED_GPUS", 1);
+  if (const char* selection = getenv("CUDA_VISIBLE_DEVICES")) {
+    std::stringstream numbers(selection);
+    for (int device; numbers >> device && 0 <= device && device < count; numbers.ignore()) devices.push_back(device);
+  } else {
+    for (int device = 0; device < count; device++) devices.push_back(device);
+  }
+  return devices;
+}
+
+thread_local int current_device = 0;
+thread_local bool is_dry_run = false;  // torch's CUDA code runs only for its checks and allocations
 std::atomic<size_t> used_bytes;
 std::atomic<bool> is_invalidated;  // a forbidden call was made during the current capture
 Stream legacy_stream;
@@ -57,9 +75,9 @@ Event* event_of(cudaEvent_t event) { return reinterpret_cast<Event*>(event); }
 template <class T> bool is_captured(T* part) { return current_capture && part->capture == current_capture; }
 
 cudaError_t refuse(const char* what, cudaError_t error = cudaErrorStreamCaptureUnsupported) {
-  null_faults++;
+  emulated_faults++;
   is_invalidated = true;
-  fprintf(stderr, "null device: %s while a graph is captured\n", what);
+  fprintf(stderr, "emulated GPU: %s while a graph is captured\n", what);
   return error;
 }
 // Calls that CUDA forbids on the capturing thread, except in relaxed capture mode.
@@ -67,13 +85,8 @@ cudaError_t unsafe(const char* what) {
   bool is_forbidden = current_capture && began_capture && capture_mode != cudaStreamCaptureModeRelaxed;
   return is_forbidden ? refuse(what) : cudaSuccess;
 }
-cudaError_t launch(cudaStream_t stream) {
-  if (is_captured(stream_of(stream))) { captured++; return cudaSuccess; }
-  null_launches++;
-  return current_capture && began_capture ? refuse("a launch outside of it") : cudaSuccess;
-}
 cudaError_t wait(const char* what, bool waits_for_capture) {
-  null_waits++;
+  emulated_waits++;
   return waits_for_capture ? refuse(what) : cudaSuccess;
 }
 
@@ -84,7 +97,8 @@ cudaError_t allocate(void** place, size_t bytes, cudaMemoryType type, const char
   *place = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (*place == MAP_FAILED) return cudaErrorMemoryAllocation;
   std::lock_guard guard(lock);
-  blocks()[static_cast<char*>(*place)] = {bytes, type};
+  blocks()[static_cast<char*>(*place)] = {bytes, type, current_device};
+  emulated_contexts |= 1 << current_device;
   if (type == cudaMemoryTypeDevice) used_bytes += bytes;
   return cudaSuccess;
 }
@@ -98,15 +112,28 @@ cudaError_t release(void* place, const char* what) {
   blocks().erase(block);
   return cudaSuccess;
 }
-cudaMemoryType type_of(const void* place) {
+Block find_block(const void* place) {
+  const Block unregistered{0, cudaMemoryTypeUnregistered, -1};
   std::lock_guard guard(lock);
   auto next = blocks().upper_bound(static_cast<const char*>(place));
-  if (next == blocks().begin()) return cudaMemoryTypeUnregistered;
+  if (next == blocks().begin()) return unregistered;
   auto [start, block] = *--next;
-  return place < start + block.bytes ? block.type : cudaMemoryTypeUnregistered;
+  return place < start + block.bytes ? block : unregistered;
 }
-// Only small copies are performed, for values that the host reads. Large copies would commit memory for unused data.
-bool is_made(size_t bytes) { return bytes <= 1 << 20; }
+cudaMemoryType type_of(const void* place) { return find_block(place).type; }
+// Without values, only small copies are performed, which the host may read. Large ones would commit unused memory.
+bool should_write(size_t bytes, cudaStream_t stream) {
+  return !is_dry_run && !is_captured(stream_of(stream)) && (emulated_computes_values || bytes <= 1 << 20);
+}
+
+CUresult launch_compiled(cudaStream_t stream) {
+  cudaError_t error = launch(stream);
+  if (emulated_computes_values && !is_dry_run) {
+    fputs("emulated GPU: compiled kernels compute nothing. Set runtime.compile=false or TRITON_INTERPRET=1.\n", stderr);
+    _exit(70);
+  }
+  return static_cast<CUresult>(error);
+}
 
 int attribute(int name) {
   static const std::map<int, int> values{
@@ -125,11 +152,40 @@ int attribute(int name) {
 
 }  // namespace
 
+const void* identify(cudaStream_t stream) { return stream_of(stream); }
+
+cudaError_t launch(cudaStream_t stream) {
+  if (emulated_blocks_launches) {  // the launcher of a compiled kernel does not release the GIL
+    reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "PyGILState_Ensure"))();
+    block_forever();
+  }
+  if (is_captured(stream_of(stream))) { captured++; return cudaSuccess; }
+  emulated_launches++;
+  return current_capture && began_capture ? refuse("a launch outside of it") : cudaSuccess;
+}
+
+int owner_of(const void* place) {
+  Block block = find_block(place);
+  return block.type == cudaMemoryTypeDevice ? block.device : -1;
+}
+
+void block_forever() {
+  while (true) pause();
+}
+
 extern "C" {
 
-// The device.
-cudaError_t cudaGetDeviceCount(int* count) { *count = 1; return cudaSuccess; }
-cudaError_t cudaGetDevice(int* device) { *device = 0; return cudaSuccess; }
+void emulated_set_dry_run(bool value) { is_dry_run = value; }
+
+// Devices. Since CUDA 12, cudaSetDevice creates the device's context.
+cudaError_t cudaGetDeviceCount(int* count) { *count = list_visible_devices().size(); return cudaSuccess; }
+cudaError_t cudaGetDevice(int* device) { *device = current_device; return cudaSuccess; }
+cudaError_t cudaSetDevice(int device) {
+  if (size_t(device) >= list_visible_devices().size()) return cudaErrorInvalidDevice;
+  current_device = device;
+  emulated_contexts |= 1 << device;
+  return cudaSuccess;
+}
 cudaError_t cudaDriverGetVersion(int* version) { *version = CUDA_VERSION; return cudaSuccess; }
 cudaError_t cudaRuntimeGetVersion(int* version) { *version = CUDA_VERSION; return cudaSuccess; }
 cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr name, int) {
@@ -146,9 +202,10 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   *greatest = -5;
   return cudaSuccess;
 }
-cudaError_t cudaGetDeviceProperties(cudaDeviceProp* device, int) {
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* device, int index) {
   *device = {};
-  strcpy(device->name, "null device");
+  device->uuid.bytes[0] = 1 + list_visible_devices().at(index);
+  strcpy(device->name, "emulated GPU");
   device->totalGlobalMem = total_bytes();
   device->major = attribute(cudaDevAttrComputeCapabilityMajor);
   device->minor = attribute(cudaDevAttrComputeCapabilityMinor);
@@ -168,8 +225,9 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* device, int) {
   }
   return cudaSuccess;
 }
-const char* cudaGetErrorName(cudaError_t) { return "error of the null device"; }
+const char* cudaGetErrorName(cudaError_t) { return "error of the emulated GPU"; }
 const char* cudaGetErrorString(cudaError_t error) {
+  if (error == cudaErrorInvalidDevice) return "invalid device ordinal";
   return error == cudaErrorMemoryAllocation ? "out of memory" : "operation not permitted while a graph is captured";
 }
 
@@ -185,21 +243,23 @@ cudaError_t cudaFreeHost(void* place) { return release(place, "cudaFreeHost"); }
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* found, const void* place) {
   *found = {};
   found->type = type_of(place);
+  found->device = find_block(place).device;
   found->devicePointer = found->hostPointer = const_cast<void*>(place);
   return cudaSuccess;
 }
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
   bool is_pageable = type_of(to) == cudaMemoryTypeUnregistered || type_of(from) == cudaMemoryTypeUnregistered;
   if (is_pageable && is_captured(stream_of(stream))) return refuse("a copy of pageable memory");
-  if (is_made(bytes)) memcpy(to, from, bytes);
+  if (should_write(bytes, stream)) memmove(to, from, bytes);
   return launch(stream);
 }
 cudaError_t cudaMemcpy(void* to, const void* from, size_t bytes, cudaMemcpyKind kind) {
+  deliver_transfers(&legacy_stream, true);
   wait("cudaMemcpy", false);
   return cudaMemcpyAsync(to, from, bytes, kind, nullptr);
 }
 cudaError_t cudaMemsetAsync(void* place, int value, size_t bytes, cudaStream_t stream) {
-  if (is_made(bytes)) memset(place, value, bytes);
+  if (should_write(bytes, stream)) memset(place, value, bytes);
   return launch(stream);
 }
 cudaError_t cudaMemset(void* place, int value, size_t bytes) { return cudaMemsetAsync(place, value, bytes, nullptr); }
@@ -211,25 +271,37 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
 }
 cudaError_t cudaStreamGetPriority(cudaStream_t, int* priority) { *priority = 0; return cudaSuccess; }
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  deliver_transfers(identify(stream), true);
   return wait("cudaStreamSynchronize", is_captured(stream_of(stream)));
 }
-cudaError_t cudaDeviceSynchronize() { return wait("cudaDeviceSynchronize", current_capture); }
+cudaError_t cudaStreamQuery(cudaStream_t stream) {
+  return has_transfers(identify(stream)) ? cudaErrorNotReady : cudaSuccess;
+}
+cudaError_t cudaDeviceSynchronize() {
+  deliver_all_transfers();
+  return wait("cudaDeviceSynchronize", current_capture);
+}
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
   *event = reinterpret_cast<cudaEvent_t>(new Event);
   return cudaSuccess;
 }
 cudaError_t cudaEventCreate(cudaEvent_t* event) { return cudaEventCreateWithFlags(event, 0); }
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  emulated_contexts |= 1 << current_device;
   event_of(event)->capture = stream_of(stream)->capture;
+  forget_transfers(event);
+  inherit_transfers(event, identify(stream));
   return cudaSuccess;
 }
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
   return cudaEventRecord(event, stream);
 }
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  if (has_transfers(event)) return cudaErrorNotReady;
   return is_captured(event_of(event)) ? refuse("cudaEventQuery of what is captured") : unsafe("cudaEventQuery");
 }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  deliver_transfers(event, true);
   return wait("cudaEventSynchronize", is_captured(event_of(event)));
 }
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) {
@@ -244,6 +316,9 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
     if (waiting == &legacy_stream) return refuse("a wait of the default stream", cudaErrorStreamCaptureImplicit);
     waiting->capture = current_capture;
   }
+  // Kernels compute when they are launched, so the host must wait in place of the default stream.
+  if (waiting == &legacy_stream) deliver_transfers(event, false);
+  inherit_transfers(waiting, event);
   return cudaSuccess;
 }
 
@@ -283,7 +358,7 @@ cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
   return cudaSuccess;
 }
 cudaError_t cudaGraphGetNodes(cudaGraph_t, cudaGraphNode_t*, size_t* count) { *count = captured; return cudaSuccess; }
-cudaError_t cudaGraphLaunch(cudaGraphExec_t, cudaStream_t) { null_replays++; return cudaSuccess; }
+cudaError_t cudaGraphLaunch(cudaGraphExec_t, cudaStream_t) { emulated_replays++; return cudaSuccess; }
 
 // torch kernels. The <<<...>>> launch configuration is pushed, then popped by the launch function.
 unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t shared, cudaStream_t stream) {
@@ -318,13 +393,18 @@ cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* count, c
 }
 
 // Triton kernels, launched through the driver API.
-CUresult cuDeviceGetCount(int* count) { *count = 1; return CUDA_SUCCESS; }
+CUresult cuDeviceGetCount(int* count) { *count = list_visible_devices().size(); return CUDA_SUCCESS; }
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* is_active) {
+  *flags = 0;
+  *is_active = emulated_contexts >> device & 1;
+  return CUDA_SUCCESS;
+}
 CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute name, CUdevice) {
   *value = attribute(name);
   return CUDA_SUCCESS;
 }
 CUresult cuCtxGetCurrent(CUcontext* context) { *context = reinterpret_cast<CUcontext>(&captures); return CUDA_SUCCESS; }
-CUresult cuCtxGetDevice(CUdevice* device) { *device = 0; return CUDA_SUCCESS; }
+CUresult cuCtxGetDevice(CUdevice* device) { *device = current_device; return CUDA_SUCCESS; }
 CUresult cuFuncGetAttribute(int* value, CUfunction_attribute name, CUfunction) {
   *value = name == CU_FUNC_ATTRIBUTE_MAX_THREADS_PER_BLOCK ? 1024 : 0;
   return CUDA_SUCCESS;
@@ -335,14 +415,14 @@ CUresult cuPointerGetAttribute(void* value, CUpointer_attribute, CUdeviceptr pla
 }
 CUresult cuLaunchKernel(
     CUfunction, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, CUstream stream, void**, void**) {
-  return static_cast<CUresult>(launch(stream));
+  return launch_compiled(stream);
 }
 CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction, void**, void**) {
-  return static_cast<CUresult>(launch(config->hStream));
+  return launch_compiled(config->hStream);
 }
 
-// Matmuls: `set_up.py` routes every cuBLAS gemm, gemv and dot to null_product.
-int null_product() { return launch(product_stream); }
+// Matmuls: `build.py` routes every cuBLAS gemm, gemv and dot to emulated_product.
+int emulated_product() { return launch(product_stream); }
 int cublasSetStream_v2(void*, cudaStream_t stream) { product_stream = stream; return 0; }
 int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, void*, int, void*, int* count) {
   *count = 1;

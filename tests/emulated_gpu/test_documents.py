@@ -11,7 +11,7 @@ SMALL_HEADS = "model=tiny model.num_layers=2 model.num_heads=16"  # head size 8,
 OVERRIDES = f"{SMALL_HEADS} model.document_end=2 model.window_blocks=[1,2] runtime.attention=flex"
 
 
-@pytest.mark.null_device
+@pytest.mark.emulated_gpu
 @pytest.mark.slow
 def test_block_masks_cause_no_host_sync_and_compile_once(trained: Callable[..., dict[str, Any]]) -> None:
     result = trained(3, OVERRIDES)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+import torch
 
-from tests.null_device.conftest import Device
+from llama_c4.data.batch import Batch
+from llama_c4.trainer.cuda_graphs import WARMUP_RUNS, GraphRunner, capture_cuda_graph
+from tests.emulated_gpu.machine import EmulatedGpus
+from tests.emulated_gpu.operators import stop_computing
 
-pytestmark = [pytest.mark.null_device, pytest.mark.slow]
+pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
 SMALL = "model=tiny model.num_layers=2 runtime.compile=false"
 COMPILED = "model=20m model.num_layers=2 topology.num_workers=8 training.micro_batch_size=16"  # as in test_updates.py
@@ -33,28 +38,24 @@ def test_cuda_graph_leaves_few_launches_and_host_syncs(trained: Callable[..., di
     assert not any(update["faults"] for update in [*updates, last])
 
 
-INVALIDATED_CAPTURE = """
-import gc, torch
-from llama_c4.data.batch import Batch
-from llama_c4.trainer.cuda_graphs import WARMUP_RUNS, GraphRunner, capture_cuda_graph
+def measure_memory_after_an_invalidated_capture() -> int:
+    def work(batches: object) -> float:
+        return torch.ones(2**28, device="cuda").sum().item()  # synchronizes, which a capture forbids
 
-def work(batches):
-    return torch.ones(2**28, device="cuda").sum().item()  # synchronizes, which a capture forbids
-
-tokens, messages = torch.zeros(4, device="cuda"), []
-recorder = GraphRunner(tokens.device, capture_cuda_graph)
-recorder.log = messages.append
-for _ in range(WARMUP_RUNS + 2):
-    assert recorder.replay([Batch(tokens, tokens, 4)], work) is None
-    with recorder.use_side_stream():
-        work([])
-assert len(messages) == 1 and torch.cuda.current_stream() == torch.cuda.default_stream()
-torch.cuda.set_rng_state(torch.cuda.get_rng_state())
-gc.collect()
-torch.cuda.empty_cache()
-print(torch.cuda.memory_reserved())
-"""
+    stop_computing()
+    tokens, messages = torch.zeros(4, device="cuda"), []
+    recorder = GraphRunner(tokens.device, capture_cuda_graph)
+    recorder.log = messages.append
+    for _ in range(WARMUP_RUNS + 2):
+        assert recorder.replay([Batch(tokens, tokens, 4)], work) is None
+        with recorder.use_side_stream():
+            work([])
+    assert len(messages) == 1 and torch.cuda.current_stream() == torch.cuda.default_stream()
+    torch.cuda.set_rng_state(torch.cuda.get_rng_state())
+    gc.collect()
+    torch.cuda.empty_cache()
+    return torch.cuda.memory_reserved()
 
 
-def test_work_continues_after_an_invalidated_capture_and_its_memory_is_released(device: Device) -> None:
-    assert int(device("-c", INVALIDATED_CAPTURE)) < 2**30
+def test_work_continues_after_an_invalidated_capture_and_its_memory_is_released(emulated: EmulatedGpus) -> None:
+    assert emulated.call(measure_memory_after_an_invalidated_capture) < 2**30

@@ -1,10 +1,9 @@
-"""Train on the null device and print its counters per update as JSON: `updates.py NUM_UPDATES OVERRIDE…`."""
+"""Count the launches, synchronizations and memory of training on the emulated GPU."""
 
 from __future__ import annotations
 
-import ctypes
-import json
-import sys
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch._dynamo.utils import counters
@@ -14,15 +13,17 @@ from llama_c4.profiling.timed_run import train_briefly
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.training_plan import Update
+from tests.emulated_gpu.controls import get_variable
+from tests.emulated_gpu.operators import stop_computing
 
 COUNTED = ("launches", "waits", "replays", "faults")
 
 
-def main() -> None:
-    num_updates, *overrides = sys.argv[1:]
+def count_updates(num_updates: int, overrides: Sequence[str]) -> dict[str, Any]:
+    """Train without computing values, and return the counters of each update and the peak memory."""
+    stop_computing()
     config = compose_config(["data=markov", "runtime=gpu", *overrides])
-    device = ctypes.CDLL("libcuda.so.1")  # torch has loaded it
-    counts = {name: ctypes.c_long.in_dll(device, f"null_{name}") for name in COUNTED}
+    counts = {name: get_variable(name) for name in COUNTED}
     updates: list[dict[str, int]] = []
 
     def after(update: Update) -> None:
@@ -31,15 +32,10 @@ def main() -> None:
         for count in counts.values():
             count.value = 0
 
-    train_briefly(config, build_runtime(config.runtime), int(num_updates), after)
-    result = {
+    train_briefly(config, build_runtime(config.runtime), num_updates, after)
+    return {
         "updates": updates,
         "graph_breaks": sum(counters["graph_break"].values()),
         "peak_bytes": torch.cuda.max_memory_allocated(),
         "estimated_bytes": estimate_run_memory(config, "cuda"),
     }
-    print(json.dumps(result))
-
-
-if __name__ == "__main__":
-    main()

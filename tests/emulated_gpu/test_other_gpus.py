@@ -1,0 +1,52 @@
+"""Default settings on GPUs with less memory or fewer features than an H200."""
+
+import os
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+
+from llama_c4.commands.main import main
+from tests.emulated_gpu.machine import EmulatedGpus
+from tests.emulated_gpu.operators import stop_computing
+
+pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
+
+SHORT_RUN = """data=markov data.train_tokens=300000 data.validation_tokens=200000 data.shard_tokens=65536
+training.total_updates=2 training.epoch_updates=2"""
+
+
+def train_without_values(overrides: list[str]) -> int:
+    def make_up_validation_sums(_: object, sums: list[torch.Tensor]) -> None:
+        sums[0].copy_(torch.tensor([[20.0], [1.0]]).expand_as(sums[0]))
+
+    stop_computing()
+    with patch("llama_c4.runtime.distributed.Ranks.all_reduce", make_up_validation_sums):
+        return main(["prepare", *overrides]) or main(["train", *overrides])
+
+
+def start(emulated: EmulatedGpus, folder: Path, model: str, **variables: str) -> dict:
+    overrides = [model, *SHORT_RUN.split(), f"data.cache_dir={folder / 'cache'}", f"run.output_dir={folder / 'runs'}"]
+    process = emulated.start_function(train_without_values, overrides, environment=os.environ | variables)
+    return {"code": process.wait(), "output": "".join(process.output())}
+
+
+def test_20m_trains_in_8_gb_without_bfloat16_and_without_a_compiler(emulated: EmulatedGpus, tmp_path: Path) -> None:
+    # Both caches must be empty: Triton does not need a C compiler once its driver module is cached.
+    no_compiler = {
+        "CC": "/bin/false",
+        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "compiled"),
+        "TRITON_CACHE_DIR": str(tmp_path / "triton"),
+    }
+    result = start(emulated, tmp_path, "model=20m", EMULATED_GPU_SM="75", EMULATED_GPU_MIB="7800", **no_compiler)
+    assert result["code"] == 0, result["output"]
+    assert "runtime.compile=auto" in result["output"] and "Python.h" in result["output"]
+    log = next(tmp_path.glob("runs/*/run.log")).read_text()
+    for choice in ("runtime.precision=auto", "float32", "training.micro_batch_size=16", "runtime.compile=false"):
+        assert choice in log
+
+
+def test_a_gpu_without_kernels_in_this_torch_build_is_rejected(emulated: EmulatedGpus, tmp_path: Path) -> None:
+    result = start(emulated, tmp_path, "model=tiny", EMULATED_GPU_SM="70")
+    assert result["code"] == 2 and "runtime.device=auto" in result["output"] and "cu126" in result["output"]

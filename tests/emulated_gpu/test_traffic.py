@@ -1,0 +1,59 @@
+"""Memory traffic counts of the kernels that torch.compile generates."""
+
+from __future__ import annotations
+
+import io
+from contextlib import redirect_stdout
+
+import pytest
+import torch
+from torch._inductor import config
+
+from llama_c4.benchmark.traffic import Speeds, Traffic, _record_generated_kernels, main
+from tests.emulated_gpu.machine import EmulatedGpus
+from tests.emulated_gpu.operators import stop_computing
+
+pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
+
+
+def count_bytes_of_three_kernels() -> list[int]:
+    stop_computing()
+    config.benchmark_kernel = True
+    table, row = torch.ones(1024, 1024, device="cuda"), torch.ones(64, device="cuda")
+    chosen, counts = torch.arange(64, device="cuda"), []
+    works = (
+        lambda: table * 2 + 1,  # reads and writes 4 MiB
+        lambda: table.gather(1, chosen[None]) + row,  # touches 64 numbers of it
+        lambda: table[:, :64] + row,  # and here 64 of each row
+    )
+    for work in works:
+        compiled = torch.compile(work)
+        compiled()
+        traffic = Traffic(Speeds(1, 1, 1, 1))
+        with _record_generated_kernels(traffic.record), traffic:
+            compiled()
+        counts.append(round(sum(calls.bytes_moved for calls in traffic.calls.values())))
+    return counts
+
+
+def test_generated_kernel_counts_only_the_bytes_that_it_accesses(emulated: EmulatedGpus) -> None:
+    number, index = 4, 8
+    assert emulated.call(count_bytes_of_three_kernels) == [
+        2 * 1024 * 1024 * number,
+        64 * (3 * number + index),
+        2 * 1024 * 64 * number + 64 * number,
+    ]
+
+
+def measure_a_20m_update() -> tuple[str, int]:
+    stop_computing()
+    with redirect_stdout(io.StringIO()) as output:
+        main(["model=20m", "data=markov", "runtime=gpu"])
+    return output.getvalue(), torch.cuda.max_memory_allocated()
+
+
+def test_a_20m_update_stays_within_its_traffic_and_memory(emulated: EmulatedGpus) -> None:
+    output, peak_bytes = emulated.call(measure_a_20m_update)
+    *_, totals, _ = output.splitlines()
+    assert totals.endswith("all") and 100 < float(totals.split()[0]) <= 135  # GB
+    assert 8 * 2**30 < peak_bytes <= 12 * 2**30
