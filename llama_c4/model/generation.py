@@ -13,11 +13,13 @@ from typing import cast
 
 import torch
 from torch import Tensor
+from torch.nn.attention import sdpa_kernel
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block, get_blocks
 from llama_c4.model.language_model import LanguageModel, LinearHeadModel
 from llama_c4.model.llama import Llama
+from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN
 from llama_c4.model.ops.attention_masks import build_layer_masks
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.device_and_precision import Runtime
@@ -116,7 +118,8 @@ def generate_tokens(
             pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model, capacity)
         elif isinstance(decoder, CachedDecoder) and not _can_cache(model):  # the caller changed the model meanwhile
             pending, decoder = sequence[-(decoder.num_tokens + len(pending)) :], UncachedDecoder(model)
-        with torch.no_grad(), runtime.autocast():  # must not enclose `yield`, or it would affect the caller
+        # These contexts must not enclose `yield`, or they would affect the caller.
+        with torch.no_grad(), runtime.autocast(), sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
             logits = decoder.feed(torch.tensor(pending, device=runtime.device))
         token = sample_token(logits, sampling, rng)
         if token in eos_ids:

@@ -13,11 +13,13 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.attention import sdpa_kernel
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.model.generation import CachedDecoder, sample_token
 from llama_c4.model.language_model import LanguageModel, LinearHeadModel
 from llama_c4.model.llama import Llama
+from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.device_and_precision import Runtime
 
@@ -112,7 +114,7 @@ class Scorer:
             outputs: list[list[int]] = [[] for _ in tokens]
             active = list(range(len(tokens)))
             while active and len(outputs[active[0]]) < sampling.tokens:
-                with self.runtime.autocast():
+                with self.runtime.autocast(), sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
                     if decoder is None:
                         states, project = self._forward(tokens)
                         logits = project(states[:, -1])
@@ -143,7 +145,7 @@ class Scorer:
     def _score_positions(self, tokens: Tensor, positions: Tensor, targets: Tensor) -> tuple[list[float], list[bool]]:
         """Score targets [n] at positions [n] of the flattened tokens [B, T]."""
         chunk_size, log_probs, is_greedy = max(1, _MAX_LOGITS // self.model.config.vocab_size), [], []
-        with self.runtime.autocast():
+        with self.runtime.autocast(), sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
             states, project = self._forward(tokens)
             states = states.flatten(0, 1)
             for rows, labels in zip(positions.split(chunk_size), targets.split(chunk_size), strict=True):

@@ -48,8 +48,11 @@ BACKENDS = {
     "math": SDPBackend.MATH,
 }
 """SDPA kernels that `runtime.attention` can select explicitly."""
-BACKENDS_WITH_MASK = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
-"""SDPA kernels allowed with a mask. cuDNN is excluded: its query gradients are NaN for some sequence lengths."""
+BACKENDS_WITHOUT_CUDNN = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
+"""SDPA kernels for masks and for inputs whose shape keeps changing, as in task scoring and generation.
+
+With a mask, cuDNN's query gradients are NaN for some sequence lengths. It also builds a plan for every new shape.
+"""
 
 
 def build_attention(
@@ -101,7 +104,7 @@ def fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None,
     """Run SDPA, causal or masked, with the kernel that torch chooses."""
     if mask is None:
         return _batched_sdpa(q, k, v, None)
-    with sdpa_kernel(BACKENDS_WITH_MASK):
+    with sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
         return _batched_sdpa(q, k, v, mask)
 
 
