@@ -15,6 +15,7 @@ import torch
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
 from llama_c4.config.workers import should_batch_workers, should_compile
+from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.compilation import can_compile
 from llama_c4.runtime.compile_cache import use_private_cache
 from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
@@ -29,6 +30,8 @@ from llama_c4.runtime.hardware.nvidia_driver import (
     parse_visible_devices,
 )
 from llama_c4.runtime.process_state import is_library_call, undo_after_call
+
+logger = get_logger(__name__)
 
 Precision = Literal["float32", "bfloat16", "float64"]
 
@@ -194,6 +197,13 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
         raise ConfigError(
             f"runtime.processes: the {len(on_host)} processes on {shared_host} need one GPU each, but the GPU count is "
             f"{len(set(on_host))}. Start at most {len(set(on_host))} per machine, or set runtime.device=cpu."
+        )
+    if num_gpus == 1 and ranks.local_size > 1 and ranks.local_rank == 0:
+        log_once(
+            logger.warning,
+            f"the {ranks.local_size} ranks on {ranks.hosts[ranks.rank]} see one GPU each, as with `srun "
+            "--gpus-per-task=1`. If SLURM confines each task to its GPU, NCCL fails with 'invalid device ordinal'. "
+            f"Use --gpus-per-node={ranks.local_size} instead, or add --gpu-bind=none.",
         )
     return device
 

@@ -16,6 +16,7 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
+from llama_c4.log import log_once
 from llama_c4.runtime import device_and_precision
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
@@ -139,6 +140,24 @@ def test_rank_takes_a_gpu_of_its_own(
             device_and_precision._resolve_device("cuda", ranks)
     else:
         assert str(device_and_precision._resolve_device("cuda", ranks)) == expected
+
+
+@pytest.mark.parametrize(
+    ("num_visible", "hosts", "warns"), [(1, ["a", "a"], True), (2, ["a", "a"], False), (1, ["a", "b"], False)]
+)
+def test_ranks_of_one_host_that_see_one_gpu_each_get_a_warning(
+    num_visible: int, hosts: list[str], warns: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(device_and_precision, "resolve_device_type", torch.device)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_visible)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid="first"))
+    ranks = Ranks()
+    ranks.size, ranks.local_size, ranks.hosts = 2, hosts.count("a"), hosts
+    monkeypatch.setattr(ranks, "gather", lambda uuid: [uuid, "second"])
+    log_once.cache_clear()
+    device_and_precision._resolve_device("cuda", ranks)
+    assert ["--gpus-per-node=2" in text and "--gpu-bind=none" in text for text in caplog.messages] == [True] * warns
 
 
 def test_nondeterministic_operation_raises_in_deterministic_mode() -> None:
