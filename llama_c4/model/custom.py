@@ -98,8 +98,12 @@ class CustomModel(LanguageModel):
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load a result of `state_dict`."""
         state: Any = self.module.state_dict()  # for its `_metadata`: torch treats a state without it as outdated
+        current = dict(state)
         state.clear()
-        state.update({name: _deserialize(value) for name, value in state_dict.items()})
+        for name, value in state_dict.items():
+            state[name] = _deserialize(value, self.device)
+            if name.endswith(EXTRA_STATE) and isinstance(state[name], Tensor) and isinstance(current.get(name), Tensor):
+                state[name] = state[name].to(current[name].device)  # a bare tensor is stored without its device
         return self.module.load_state_dict(state, *args, **kwargs)
 
 
@@ -108,12 +112,16 @@ def _serialize(value: object) -> Tensor:
     return torch.frombuffer(bytearray(_SERIALIZED + buffer.getvalue()), dtype=torch.uint8)
 
 
-def _deserialize(value: Any) -> Any:
+def _deserialize(value: Any, device: torch.device) -> Any:
+    """Invert `_serialize`. Tensors that were on any GPU are put on `device`, and CPU tensors stay on the CPU."""
+
+    def place(storage: Any, location: str) -> Any:
+        return storage if location == "cpu" else storage.to(device=device)
+
     if isinstance(value, Tensor) and value.dtype == torch.uint8 and value.dim() == 1:
         content = value.cpu().numpy().tobytes()
         if content.startswith(_SERIALIZED):
-            device = None if torch.cuda.is_available() else "cpu"
-            return torch.load(io.BytesIO(content.removeprefix(_SERIALIZED)), map_location=device, weights_only=True)
+            return torch.load(io.BytesIO(content.removeprefix(_SERIALIZED)), map_location=place, weights_only=True)
     return value
 
 
