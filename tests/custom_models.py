@@ -191,11 +191,15 @@ class Flawed(nn.Module):
                 return {"scores": x}
             case "declared_leak":
                 x = x + x.mean(1, keepdim=True)
+            case "small_leak":
+                x = x + 0.002 * x.mean(1, keepdim=True)
             case "eval_dropout":
                 x = F.dropout(x, 0.5)
             case "hidden_counter":
                 self.calls += self.training
                 x = x * self.calls
+            case "needs_autocast" if not torch.is_autocast_enabled("cpu"):
+                raise RuntimeError("the kernel supports only bfloat16")
             case "first_order":
                 x = _FirstOrderTanh.apply(x)
         logits = self.head(x)

@@ -22,7 +22,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import check_first_job
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
-from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import
+from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import, preload_dynamo
 from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero, share_startup_errors
 
 
@@ -145,8 +145,7 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
 def _import_run_training() -> Callable[..., int]:
     """Import and return `run.train.run_training`. This imports torch, which takes seconds."""
     with fast_torch_import():
-        import torch._dynamo  # noqa: F401  torch's optimizers import it
-
+        preload_dynamo()
         from llama_c4.run.train import run_training
 
     return run_training

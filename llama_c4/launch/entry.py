@@ -32,7 +32,7 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
-from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
 from llama_c4.runtime.torchrun_env import share_startup_errors
 
 logger = get_logger(__name__)
@@ -65,8 +65,7 @@ def train_slot(folder: Path, stage: str, slot: int) -> int:
 
     def train() -> int:
         with fast_torch_import():
-            import torch._dynamo  # noqa: F401  imported now because torch's optimizers would import it later
-
+            preload_dynamo()
             from llama_c4.run.train import run_training
 
         return run_training(job.config, in_sweep=True)

@@ -29,6 +29,7 @@ from llama_c4.model.ops.attention_masks import Mask
 from llama_c4.model.ops.linear import is_plain_weight, linear
 from llama_c4.model.rope import apply_interleaved_rope, interleave_halves
 from llama_c4.model.worker_axis import WORKER_CLASSES
+from llama_c4.runtime.torch_internals import SkipIfMissing
 
 SUBMODULES: Mapping[type[nn.Module], Mapping[str, type[nn.Module]]] = {
     Llama: {"embedding": nn.Embedding, "layers": nn.ModuleList, "norm": RMSNorm, "rotary": RotaryTable},
@@ -61,12 +62,14 @@ class FusedLlama:
 
     def supports(self, model: Llama) -> bool:
         """Check that calling the model's modules would compute the same function, and would have no other effect."""
-        return (
-            not has_hooks(model)
-            and is_original_method(model, "hidden", Llama)
-            and is_original_function(llama.apply_rope, llama.__name__, "apply_rope")
-            and _has_original_submodules(model, Llama)
-        )
+        with SkipIfMissing():
+            return (
+                not has_hooks(model)
+                and is_original_method(model, "hidden", Llama)
+                and is_original_function(llama.apply_rope, llama.__name__, "apply_rope")
+                and _has_original_submodules(model, Llama)
+            )
+        return False
 
     def get_backend(self, device: torch.device) -> Backend:
         """Return the kernels for inputs on `device`."""

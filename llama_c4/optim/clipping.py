@@ -11,6 +11,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from llama_c4.runtime.torch_internals import SkipIfMissing
+
 CPU_CHUNK_ELEMENTS = 2**12
 CUDA_CHUNK_ELEMENTS = 2**16
 CLIP_EPS = 1e-6
@@ -31,9 +33,10 @@ def gradient_norm(gradients: Sequence[Tensor]) -> Tensor:
     """
     if gradients[0].is_cuda:  # one kernel launch covers hundreds of chunks
         chunks = [chunk for g in gradients for chunk in g.view(-1).split(CUDA_CHUNK_ELEMENTS)]
-        norms = torch.stack(torch._foreach_norm(chunks))
-    else:  # one call covers all chunks of a tensor
-        norms = torch.cat([chunk_norms for g in gradients for chunk_norms in _chunk_norms(g.view(-1))])
+        with SkipIfMissing():
+            return torch.linalg.vector_norm(torch.stack(torch._foreach_norm(chunks)).double())
+    # One call covers all chunks of a tensor.
+    norms = torch.cat([chunk_norms for g in gradients for chunk_norms in _chunk_norms(g.view(-1))])
     return torch.linalg.vector_norm(norms.double())
 
 

@@ -69,7 +69,7 @@ class _ModelCheck:
         if self._runtime.ranks.count_collectives() > num_collectives:
             yield self._check_collectives()
         yield from self._check_output()
-        self._prepare_comparisons()
+        yield from self._prepare_comparisons()
         yield from self._check_causality()
         yield from self._check_evaluation_mode()
         yield from self._check_training_mode()
@@ -160,7 +160,7 @@ class _ModelCheck:
             yield "the output looks like probabilities, but is used as logits. Remove the final softmax."
 
     @torch.no_grad()
-    def _prepare_comparisons(self) -> None:
+    def _prepare_comparisons(self) -> Iterator[str]:
         """Make small dependencies visible: randomize zero-initialized layers, and use full precision if possible."""
         for p in self._model.parameters():
             if p.requires_grad and not p.any():
@@ -168,8 +168,12 @@ class _ModelCheck:
         self._uses_autocast = False
         try:
             self._compute_logits(self._tokens, training=False)
-        except Exception:  # kernels such as FlashAttention work only under autocast, which has already succeeded
+        except Exception as error:  # kernels such as FlashAttention work only under autocast, which has succeeded
             self._uses_autocast = True
+            yield (
+                f"it fails without autocast and TF32 ({describe_exception(error)}). The check of causality uses the "
+                "precision of training instead, and may miss a small leak."
+            )
 
     def _compute_logits(self, tokens: Tensor, *, training: bool, seed: int = 0, keeps_buffers: bool = True) -> Tensor:
         """Compute the logits [B, T, V] with the given mode and random numbers."""

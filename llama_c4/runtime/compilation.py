@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,6 +20,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
 from llama_c4.runtime.compile_cache import INDUCTOR_CACHE_VARIABLE, clear_shared_cache, share_compiled_code
 from llama_c4.runtime.stop_signals import Stopped
+from llama_c4.runtime.torch_internals import SkipIfMissing
 
 logger = get_logger(__name__)
 
@@ -34,7 +36,9 @@ class CompilationError(ConfigError):
 
 def is_compiler_error(error: BaseException) -> bool:
     """Check whether an error comes from torch.compile, either wrapped by `compile_for_shape` or raised in backward."""
-    return isinstance(error, CompilationError | torch._dynamo.exc.TorchDynamoException)
+    with SkipIfMissing():
+        return isinstance(error, CompilationError | torch._dynamo.exc.TorchDynamoException)
+    return False
 
 
 @contextmanager
@@ -77,8 +81,10 @@ def compile_static(
     else:
         compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=fullgraph)
 
+    config: Any = torch.compiler.config  # torch adds `patch` at run time
+
     def call(*operands: Tensor) -> Tensor:
-        with torch._dynamo.config.patch(recompile_limit=limit, accumulated_recompile_limit=sys.maxsize):
+        with config.patch(recompile_limit=limit, accumulated_recompile_limit=sys.maxsize):
             return compiled(*operands)
 
     return call
@@ -148,7 +154,9 @@ def _call_with_error_handling(compiled: Callable[..., Tensor], *operands: Tensor
     """Make a call that may compile, and report a compiler failure as an error that the user can fix."""
     try:
         return compiled(*operands)
-    except torch._dynamo.exc.TorchDynamoException as error:
+    except Exception as error:
+        if not is_compiler_error(error):
+            raise
         inner = getattr(error, "inner_exception", None)
         if isinstance(inner, torch.OutOfMemoryError):  # autotuning ran out of memory; not a compiler error
             raise inner from None

@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from llama_c4.runtime.process_state import is_library_call
 
@@ -39,6 +39,12 @@ def fast_torch_import() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def preload_dynamo() -> None:
+    """Import torch with its compiler, which torch's optimizers would import later, outside `fast_torch_import`."""
+    with suppress(ModuleNotFoundError):  # the module is private, and importing it early only saves time
+        import torch._dynamo  # noqa: F401
 
 
 @contextmanager

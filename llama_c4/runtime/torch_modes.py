@@ -5,11 +5,13 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from typing import Any
 
 import torch
 from torch import nn
 
 from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
+from llama_c4.runtime.torch_internals import SkipIfMissing
 
 
 @contextmanager
@@ -37,8 +39,8 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
     buffers = [
         (module, name, buffer, buffer.clone())
         for module in model.modules()
-        for name, buffer in module._buffers.items()
-        if buffer is not None and name not in module._non_persistent_buffers_set
+        for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False)
+        if _is_persistent(module, name)
     ]
     extra_states = [
         (module, copy.deepcopy(module.get_extra_state()))
@@ -50,14 +52,28 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
     finally:
         for module, name, buffer, value in buffers:
             buffer.data.copy_(value)  # through `data`, so that autograd graphs that saved the buffer stay valid
-            module._buffers[name] = buffer
+            setattr(module, name, buffer)
         for module, extra_state in extra_states:
             module.set_extra_state(extra_state)
 
 
+def _is_persistent(module: nn.Module, buffer_name: str) -> bool:
+    with SkipIfMissing():
+        return buffer_name not in module._non_persistent_buffers_set
+    return buffer_name in module.state_dict()
+
+
 @contextmanager
 def full_precision(device: torch.device) -> Iterator[None]:
-    """Disable autocast and TF32, so that matmuls run in the precision of their operands."""
+    """Disable autocast and TF32, so that matmuls run in the precision of their operands.
+
+    torch has two interfaces for TF32: `fp32_precision` per backend, and the older `set_float32_matmul_precision`. Both
+    are set and restored, because reading the older one raises an error while they disagree.
+    """
+    backends: list[Any] = [torch.backends.cuda.matmul, torch.backends.mkldnn.matmul]  # type: ignore[attr-defined]
+    backend_precisions = [backend.fp32_precision for backend in backends]
+    for backend in backends:
+        backend.fp32_precision = "ieee"
     precision = torch.get_float32_matmul_precision()
     with torch.autocast(device.type, enabled=False):
         try:
@@ -65,6 +81,10 @@ def full_precision(device: torch.device) -> Iterator[None]:
             yield
         finally:
             torch.set_float32_matmul_precision(precision)
+            for backend, backend_precision in zip(backends, backend_precisions, strict=True):
+                backend.fp32_precision = "none"  # inherit from `torch.backends.fp32_precision`, unless that differs
+                if backend.fp32_precision != backend_precision:
+                    backend.fp32_precision = backend_precision
 
 
 @contextmanager

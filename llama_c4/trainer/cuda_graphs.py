@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
 from llama_c4.model.hooks import has_hooks, module_fingerprint
+from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.optimizer_step import get_active_observer
@@ -122,7 +123,7 @@ class GraphRunner:
                 self._handle_capture_failure(error)
                 return None
             self._pool_bytes = self._pool_bytes or self._cached_bytes()  # capture empties the cache first
-        torch._foreach_copy_(_flatten_batches(self._static_inputs), _flatten_batches(batches))
+        _copy_tensors(_flatten_batches(self._static_inputs), _flatten_batches(batches))
         self._replays[key]()
         return self._results[key]
 
@@ -309,6 +310,14 @@ class GraphedFullBatchEngine(FullBatchEngine):
             with self.graph_runner.use_side_stream():
                 return compute_eagerly(batch)
         return results
+
+
+def _copy_tensors(destinations: list[Tensor], sources: list[Tensor]) -> None:
+    with SkipIfMissing():
+        torch._foreach_copy_(destinations, sources)  # one kernel launch
+        return
+    for destination, source in zip(destinations, sources, strict=True):
+        destination.copy_(source)
 
 
 def _flatten_batches(batches: Sequence[Batch]) -> list[Tensor]:

@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.torch_internals import SkipIfMissing
 
 
 class GradientReducer:
@@ -67,7 +68,7 @@ class GradientReducer:
             return
         graph_tasks = self._state.graph_tasks
         graph_tasks.clear()
-        loss.register_hook(lambda _: graph_tasks.add(torch._C._current_graph_task_id()))
+        loss.register_hook(lambda _: graph_tasks.add(_identify_backward_pass()))
         loss.backward()
         self._is_reentrant = self._is_reentrant or len(graph_tasks) > 1
 
@@ -147,7 +148,7 @@ class _HookState:
     stop_waiting: Callable[[], None] | None = None
     views: dict[int, Tensor] = field(default_factory=dict)
     accumulated: set[int] = field(default_factory=set)
-    graph_tasks: set[int] = field(default_factory=set)
+    graph_tasks: set[object] = field(default_factory=set)
 
 
 def _record_gradient(state: _HookState, parameter: Tensor) -> None:
@@ -157,7 +158,13 @@ def _record_gradient(state: _HookState, parameter: Tensor) -> None:
     if parameter.grad.is_sparse:
         parameter.grad = parameter.grad.to_dense()
     state.accumulated.add(id(parameter))
-    state.graph_tasks.add(torch._C._current_graph_task_id())
+    state.graph_tasks.add(_identify_backward_pass())
+
+
+def _identify_backward_pass() -> object:
+    with SkipIfMissing():
+        return torch._C._current_graph_task_id()
+    return object()  # looks like a nested pass, so the reduction follows the backward pass instead of overlapping it
 
 
 def _start_all_reduce(state: _HookState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
@@ -65,6 +66,7 @@ def test_an_unusable_model_is_rejected_with_the_reason(name: str, overrides: lis
         ("Flawed", ["model.flaw=declared_leak"], "not causal"),
         ("Flawed", ["model.flaw=eval_dropout"], "random in eval mode"),
         ("Flawed", ["model.flaw=hidden_counter"], "cannot resume exactly"),
+        ("Flawed", ["model.flaw=needs_autocast", "runtime.precision=bfloat16"], "the kernel supports only bfloat16"),
         ("Recurrent", ["model.batch_first=false"], "batch_first=True"),
         ("Irregular", ["model.dropout=0.1", *FULL_BATCH], "dropout"),
         ("Stateful", [], "BatchNorm"),
@@ -73,3 +75,13 @@ def test_an_unusable_model_is_rejected_with_the_reason(name: str, overrides: lis
 def test_a_doubtful_model_gets_one_warning(name: str, overrides: list[str], expected: str) -> None:
     (warning,) = list_warnings(name, *overrides)
     assert expected in warning
+
+
+def test_a_small_leak_is_found_after_tf32_was_enabled_per_backend() -> None:
+    """The leak is below the tolerance of bfloat16, so only the comparison in full precision finds it."""
+    torch.backends.cuda.matmul.fp32_precision = "tf32"
+    try:
+        with pytest.raises(ConfigError, match="not causal"):
+            list_warnings("Flawed", "model.flaw=small_leak", "runtime.precision=bfloat16")
+    finally:
+        torch.backends.cuda.matmul.fp32_precision = "none"

@@ -36,6 +36,7 @@ from llama_c4.trainer.callback import TrainingContext
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, TrainingPlan, Update, build_plan
 from tests.end_to_end.runs import assert_same
+from tests.hidden_names import hide
 from tests.tiny_training import tiny_runtime, training
 from tests.warm_start import WarmStart
 
@@ -290,6 +291,9 @@ def run_cases(ranks: Ranks, configs: dict[str, Any], checkpoints: list[Checkpoin
         wq = "layers.0.attention.wq.weight"
         results["events"] = {case: list_events(ranks, configs[case], wq) for case in ("adamw", "hooks")}
         results["events"]["tied"] = list_events(ranks, configs["tied"], "transformer.wpe.weight")
+        with hide(torch._C, "_current_graph_task_id"):
+            results["without pass ids"] = {case: run(ranks, configs[case]) for case in ("tied", "reentrant")}
+            results["events"]["without pass ids"] = list_events(ranks, configs["adamw"], wq)
         results["is freed"] = is_discarded_engine_freed(ranks, configs["adamw"])
     if ranks.size == 4:
         two_updates = run(ranks, configs["adamw"], build_test_plan(26, 26))
@@ -362,6 +366,13 @@ def assert_overlaps(events: str) -> None:
 def test_all_reduce_starts_before_backward_reaches_the_first_layer(worlds: Worlds, case: str) -> None:
     for results in worlds[2]:
         assert_overlaps(results["events"][case])
+
+
+def test_reduction_follows_backward_if_torch_cannot_identify_backward_passes(worlds: Worlds) -> None:
+    for results in worlds[2]:
+        assert "GAA" in results["events"]["without pass ids"] and "AG" not in results["events"]["without pass ids"]
+        for case, outcome in results["without pass ids"].items():
+            assert_close(outcome, worlds[1][0][case])
 
 
 def run_compiled(ranks: Ranks, config: Any) -> str:
