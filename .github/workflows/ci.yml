@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"  # weekly, to notice a new release of torch
 
 permissions:
   contents: read
@@ -32,3 +34,31 @@ jobs:
           python -m venv .venv
           .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
       - run: make ${{ matrix.target }}
+
+  torch:
+    name: make test with the ${{ matrix.name }} torch
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: oldest
+            requirement: torch==2.10.*  # the lower bound in pyproject.toml
+          - name: newest
+            requirement: torch
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      # make installs with constraints.txt, whose pin would replace this version.
+      - name: Install the CPU build of PyTorch and pin it
+        env:
+          REQUIREMENT: ${{ matrix.requirement }}
+        run: |
+          python -m venv .venv
+          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu "$REQUIREMENT"
+          sed -i '/^torch==/d' constraints.txt
+          .venv/bin/pip list --format=freeze | grep '^torch==' >> constraints.txt
+      - run: make test
