@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -11,6 +12,7 @@ from pathlib import Path
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.world import read_rank_info
 from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
@@ -26,6 +28,7 @@ from llama_c4.run.probes import build_dynamics_recorder, build_shared_context, s
 from llama_c4.run.replica import Replica
 from llama_c4.run.startup import assemble_run, check_unlocked, set_up_device
 from llama_c4.run.state import RunState, claim_run_folder, inspect_run, prepare_folder, skip_run
+from llama_c4.runtime.device_and_precision import configure_determinism
 from llama_c4.runtime.distributed import DistributedStop, Ranks, init_distributed
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop, Stopped, StopRequest
 from llama_c4.runtime.torchrun_env import report_errors_on_rank_zero
@@ -57,15 +60,13 @@ def run_training(
         UserError: The run cannot start because of its config, data or checkpoints. Nothing was written.
         TrainingError: Training failed. The run folder records the reason.
     """
-    run_dir, timeout_minutes = run_folder(config) if resume is None else resume, config.runtime.timeout_minutes
+    run_dir = run_folder(config) if resume is None else resume
     with suppress(Stopped), ExitStack() as stack:
         if stop is None:
             minutes = config.training.stop_after_minutes
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
         local_stop = stop
-        ranks = stack.enter_context(
-            init_distributed(timeout_minutes=timeout_minutes, is_stopped=lambda: local_stop.reason is not None)
-        )
+        ranks = stack.enter_context(_join_ranks(config, is_stopped=lambda: local_stop.reason is not None))
         hydra_job = find_active_job(run_dir)
         changes_directory = hydra_job is not None and hydra_job.settings.chdir  # so paths must be absolute
         state = inspect_run(config, run_dir.absolute() if changes_directory else run_dir, in_sweep=in_sweep)
@@ -76,15 +77,20 @@ def run_training(
             inputs = RunInputs(inputs.plan, TokenCache(inputs.cache.path.absolute(), inputs.cache.manifest))
         if config.runtime.processes > ranks.size == 1:
             check_alive = stack.enter_context(start_local_ranks(config, state.folder))
-            ranks = stack.enter_context(
-                init_distributed(timeout_minutes=timeout_minutes, is_stopped=lambda: bool(check_alive()))
-            )
+            ranks = stack.enter_context(_join_ranks(config, is_stopped=lambda: bool(check_alive())))
             _agree_on_inputs(state, inputs, ranks)
         if ranks.size > 1:
             stop = DistributedStop(stop, ranks)
         with ranks.translate_errors():
             return _build_and_train(state, inputs, ranks, stop, standalone=standalone, in_sweep=in_sweep)
     return EXIT_STOPPED  # a stop signal arrived before training, while a rank did not respond
+
+
+def _join_ranks(config: RunConfig, *, is_stopped: Callable[[], bool]) -> Ranks:
+    if read_rank_info().size > 1:
+        # torch excludes NCCL's nondeterministic algorithm (NVLS) only if the mode is on when the group is created.
+        configure_determinism(config.runtime.deterministic)
+    return init_distributed(timeout_minutes=config.runtime.timeout_minutes, is_stopped=is_stopped)
 
 
 def _agree_on_inputs(state: RunState, inputs: RunInputs | None, ranks: Ranks) -> tuple[RunState, RunInputs | None]:
@@ -137,27 +143,28 @@ def _build_and_train(
         # A user's constructor may store or write to the output directory, which now exists, so it runs again.
         engine = assembly.build_engine() if assembly.has_user_code else assembly.engine
         share_engine(engine, ranks)
-        setup.close()
         stream, assembly.weights = assembly.stream, None
         if folder is None:
             share_dynamics(config, shared, stream, engine)
-            return Replica(config, shared, stream, engine, run_dir).execute()
-        run = Run(
-            config,
-            shared,
-            stream,
-            engine,
-            folder,
-            clock,
-            display=build_display(
-                config.logging.progress, stream=sys.stdout, plan=inputs.plan, final_targets=shared.final_targets
-            ),
-            recorder=build_dynamics_recorder(config, shared, stream, engine, run_dir, clock),
-            standalone=standalone,
-            start=assembly.start,
-        )
+            replica = Replica(config, shared, stream, engine, run_dir)
+        else:
+            replica = Run(
+                config,
+                shared,
+                stream,
+                engine,
+                folder,
+                clock,
+                display=build_display(
+                    config.logging.progress, stream=sys.stdout, plan=inputs.plan, final_targets=shared.final_targets
+                ),
+                recorder=build_dynamics_recorder(config, shared, stream, engine, run_dir, clock),
+                standalone=standalone,
+                start=assembly.start,
+            )
         assembly.start = None  # free the source's tensors once the run has loaded them
-        return run.execute()
+        setup.close()
+        return replica.execute()
 
 
 def run_local_rank() -> int:

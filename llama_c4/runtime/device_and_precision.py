@@ -119,7 +119,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Ru
     Raises:
         ConfigError: This machine does not support a requested setting.
     """
-    _configure_determinism(config.deterministic)  # must come first: device queries initialize CUDA
+    configure_determinism(config.deterministic)  # must come first: device queries initialize CUDA
     device = _resolve_device(config.device, ranks)
     if config.cuda_graph is True and (device.type != "cuda" or ranks.size > 1):
         reason = f"the run uses {ranks.size} data-parallel processes" if ranks.size > 1 else "there is no CUDA device"
@@ -260,7 +260,7 @@ def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Preci
     return resolved  # type: ignore[return-value]  # the schema allows only these values
 
 
-def _configure_determinism(deterministic: bool) -> None:
+def configure_determinism(deterministic: bool) -> None:
     """Switch torch's deterministic mode, and set the cuBLAS workspace that it requires before CUDA is initialized."""
     global _has_set_workspace
     undo_after_call(setattr, torch.backends.cudnn, "benchmark", torch.backends.cudnn.benchmark)
