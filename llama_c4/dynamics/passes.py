@@ -151,6 +151,7 @@ class DistributedPasses(Passes):
         if not any(errors) and total is not None:
             with self._ranks.translate_errors():
                 dist.reduce(total, dst=0)
+            self._ranks.synchronize()
         for rank, message in enumerate(errors):
             if message and self._ranks.is_rank_zero:
                 raise RuntimeError(f"on rank {rank}: {message}")

@@ -34,6 +34,7 @@ class RunLogger:
         clock: Started with the process, so that startup counts as elapsed time.
         memory: Tracks the peak memory of training.
         synchronize: Waits for the device. Called at phase boundaries, so that queued work is timed in the right phase.
+        before_write: Called before each record is written. It raises if the record's values may be corrupt.
         on_best: Called with the record (as strict JSON values) whenever the loss on the validation subset reaches a new
             minimum. `begin` also calls it once with the restored best record, or with None.
     """
@@ -49,6 +50,7 @@ class RunLogger:
         clock: TrainingClock,
         memory: PeakMemory,
         synchronize: Callable[[], object] = lambda: None,
+        before_write: Callable[[], None] = lambda: None,
         on_best: Callable[[dict[str, Any] | None], None] = lambda record: None,
     ) -> None:
         self._journal = journal
@@ -60,6 +62,7 @@ class RunLogger:
         self._clock = clock
         self._memory = memory
         self._synchronize = synchronize
+        self._before_write = before_write
         self._on_best = on_best
         self._best = BestTracker()
         self.communication = CommunicationTotals()
@@ -187,6 +190,7 @@ class RunLogger:
         """Log a record of any kind, and track the lowest loss on the validation subset."""
         if not self._has_begun:
             raise RuntimeError("log_record() called before begin(): the journal has not been truncated yet")
+        self._before_write()
         check_record(record)
         if record["kind"] in VALIDATION_KINDS:
             record = {**record, **self.communication.get_volume()}

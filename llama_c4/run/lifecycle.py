@@ -158,7 +158,7 @@ class Run(Replica):
 
     def close(self, exit_code: int) -> None:
         """Wait for pending checkpoint writes and close the logger."""
-        with self.ranks.long_work():  # or the watchdog would end the process soon after a rank's failure
+        with self.ranks.long_work():  # or this would count against the grace period after a rank's failure
             self.store.close()
             self.logger.close(exit_code)
 

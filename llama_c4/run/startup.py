@@ -58,6 +58,7 @@ def set_up_device(
     """
     config, runtime = set_up_run(pack or state.config, ranks=ranks, resumed=state.folder if state.resumes else None)
     compare_runtimes(runtime)
+    ranks.connect_device(runtime.device)
     if errors := collect_errors(
         lambda: check_tuning(state.config, runtime),
         lambda: check_memory(config, runtime),

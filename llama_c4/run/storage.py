@@ -78,6 +78,7 @@ def build_logger(
         clock=clock,
         memory=PeakMemory(runtime.peak_memory_bytes, runtime.reset_peak_memory),
         synchronize=runtime.synchronize,
+        before_write=runtime.ranks.raise_if_failed,
         on_best=on_best,
     )
 

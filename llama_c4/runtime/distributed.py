@@ -6,13 +6,18 @@ All ranks run the same operations in the same order. Tensors use torch.distribut
 At an *agreement point* (`Ranks.agree`), one small all-reduce tells every rank whether to stop. Rank 0 does its own
 work, such as saving a checkpoint, just before it arrives there. The other ranks are already waiting, and execute the
 collectives that rank 0 requests for that work, so they need not know when a checkpoint is due or what it contains.
+
+After a failure, NCCL is aborted. An aborted collective returns without an error and leaves partial data, so rank 0
+calls `Ranks.raise_if_failed` or `Ranks.synchronize` between a collective and storing anything that depends on it.
 """
 
 from __future__ import annotations
 
+import ctypes
 import io
 import pickle
 import re
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
@@ -22,10 +27,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from llama_c4.config.errors import ConfigError, RankError
+from llama_c4.config.errors import ConfigError, DivergedError, RankError, TrainingError, UserError
 from llama_c4.config.world import build_owner_variables, has_own_threads, read_rank_info
 from llama_c4.runtime.rendezvous import Meeting, build_gloo_variables, meet
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop, Stopped
+from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.runtime.torchrun_env import last_failure, override_environment
 from llama_c4.runtime.watchdog import GRACE_SECONDS, LONG_TIMEOUT_SECONDS, RESUME_HINT, Failure, Watchdog
 
@@ -65,6 +71,7 @@ class Ranks:
         self._functions: dict[str, Callable[..., Any]] = {}
         self._watchdog: Watchdog | None = None
         self._control_group: Any = None
+        self._gpu: torch.device | None = None
         self._cleanup = ExitStack()
 
     @property
@@ -74,11 +81,24 @@ class Ranks:
 
     # --- collectives ---
 
+    def connect_device(self, device: torch.device) -> None:
+        """Create the NCCL communicator, unless it exists or the device is the CPU. All ranks must call this.
+
+        torch would create it in the first collective. Nothing can interrupt that wait if another rank fails first.
+        """
+        if self._watchdog is not None and self._gpu is None and device.type == "cuda":
+            self._gpu, self._watchdog.wait_for_device = device, self._wait_for_gpu
+            self.all_reduce([torch.zeros(1, device=device)])
+
+    def _wait_for_gpu(self) -> None:
+        # Unlike a device synchronization, an event does not invalidate another thread's CUDA graph capture.
+        torch.cuda.default_stream(self._gpu).record_event().synchronize()
+
     def all_reduce(self, tensors: Sequence[Tensor]) -> None:
         """Sum each tensor across ranks, in place, with one all-reduce per dtype."""
         if self.size == 1:
             return
-        with self.translate_errors(), torch.no_grad():
+        with self._waiting(), torch.no_grad():
             for dtype in dict.fromkeys(t.dtype for t in tensors):
                 bucket = [t for t in tensors if t.dtype == dtype]
                 flat = torch.cat([t.reshape(-1) for t in bucket])
@@ -100,7 +120,7 @@ class Ranks:
     def _max(self, *numbers: int) -> Sequence[int]:
         if self.size == 1:
             return numbers
-        with self.translate_errors():
+        with self._waiting():
             maxima = torch.tensor(numbers, dtype=torch.int64, device="cpu")
             dist.all_reduce(maxima, dist.ReduceOp.MAX, group=self._control_group)
         return maxima.tolist()
@@ -109,7 +129,7 @@ class Ranks:
         """Return every rank's small picklable value on every rank."""
         values = [value] * self.size
         if self.size > 1:
-            with self.translate_errors():
+            with self._waiting():
                 dist.all_gather_object(values, value, group=self._control_group)
         return values
 
@@ -117,7 +137,7 @@ class Ranks:
         """Broadcast a small picklable value from rank 0 and return it on every rank."""
         values = [value]
         if self.size > 1:
-            with self.translate_errors():
+            with self._waiting():
                 dist.broadcast_object_list(values, src=0, group=self._control_group)
         return values[0]
 
@@ -141,14 +161,14 @@ class Ranks:
         # A tensor with one element counts as contiguous with any stride, but only stride 1 can be viewed as bytes.
         flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
         for start in range(0, len(flat), BROADCAST_CHUNK_BYTES):
-            with self.translate_errors():
+            with self._waiting():
                 dist.broadcast(flat[start : start + BROADCAST_CHUNK_BYTES], src=0, group=self._control_group)
 
     def count_collectives(self) -> int:
         """Return the number of collectives that the default group has started, or 0 if its backend does not count."""
         if self.size > 1:
             group: Any = dist.group.WORLD
-            with suppress(RuntimeError):
+            with SkipIfMissing(), suppress(RuntimeError):
                 return int(group._get_sequence_number_for_group())
         return 0
 
@@ -166,7 +186,8 @@ class Ranks:
             if not self._exchange(stop=stop):
                 break
             name, args, kwargs = self.broadcast_state(None)
-            self._functions[name](*args, **kwargs)
+            with self.long_work():
+                self._functions[name](*args, **kwargs)
         if self._is_finished:
             raise Stopped
         return self.is_stopped
@@ -203,9 +224,11 @@ class Ranks:
             self.broadcast_state((name, args, kwargs))
             self.is_leading = False
             try:
-                return function(*args, **kwargs)
+                result = function(*args, **kwargs)
             finally:
                 self.is_leading = True
+            self.synchronize()
+            return result
 
         return call
 
@@ -242,12 +265,37 @@ class Ranks:
             if self._watchdog.failure is not None:
                 raise self._adopt(self._watchdog.failure)
 
+    def raise_if_failed(self) -> None:
+        """Raise the run's failure if NCCL may have been aborted. If not, all values read so far are intact."""
+        if self._gpu is not None and self._watchdog is not None and (failure := self._watchdog.poll()) is not None:
+            raise self._adopt(failure) from None
+
+    def synchronize(self) -> None:
+        """Wait for the GPU collectives issued so far, and raise the run's failure if they may have been aborted."""
+        if self._gpu is not None:
+            self._wait_for_gpu()
+            self.raise_if_failed()
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Run a blocking collective, which does not count as announced work."""
+        assert self._watchdog is not None
+        with self.translate_errors():
+            self._watchdog.is_waiting = True
+            try:
+                yield
+            finally:
+                self._watchdog.is_waiting = False
+
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
         """Convert an error of torch.distributed to the error that caused it, or else to a RankError."""
         self.report_progress()
         try:
             yield
+        except (TrainingError, UserError):
+            self.raise_if_failed()  # an aborted collective's output can look like a divergence
+            raise
         except RuntimeError as error:  # gloo has no specific exception
             if self._watchdog is None or not (isinstance(error, dist.DistError) or _BACKEND_ERROR.search(str(error))):
                 raise
@@ -286,29 +334,38 @@ class Ranks:
         watchdog = self._watchdog = Watchdog(self.rank, meeting.connections, meeting.hosts, timeout_seconds)
         is_own_group, timeout = not dist.is_initialized(), timedelta(seconds=2 * LONG_TIMEOUT_SECONDS)
         groups: list[Any] = []
+        lock = threading.Lock()
 
-        def interrupt(failed_seconds: float) -> None:
-            # The caller's own group is spared if possible, because an interrupted group cannot be used again.
-            while len(groups) > (0 if is_own_group or failed_seconds > GRACE_SECONDS / 2 else 1):
-                _interrupt_gloo(groups.pop())
+        def interrupt(leaving_seconds: float) -> None:
+            with lock:
+                # The caller's own group is spared if possible, because an interrupted group cannot be used again.
+                while len(groups) > (0 if is_own_group or leaving_seconds > GRACE_SECONDS / 2 else 1):
+                    _interrupt_group(groups.pop())
 
         def close() -> None:
+            # The watchdog stops last, because aborting or destroying a group can hang too.
+            failure = watchdog.failure
+            watchdog.leave()
+            if failure is not None:
+                interrupt(0.0)  # destroying a group would wait for its pending collectives
+            if is_own_group and dist.is_initialized():
+                # gloo never completes a send that finds its connection just closed, and the group's destructor would
+                # wait for it, at any later time. So leak the group, unless all ranks have ended at the same collective.
+                if failure is not None and failure.kind != DivergedError.__name__:
+                    ctypes.pythonapi.Py_IncRef(ctypes.py_object(dist.group.WORLD))
+                dist.destroy_process_group()
+            elif self._control_group is not None:
+                dist.destroy_process_group(self._control_group)
+            with lock:
+                groups.clear()
+            self._watchdog = self._control_group = self._gpu = None
+            self._functions.clear()
             watchdog.close()
-            if watchdog.failure is None:
+            if failure is None:
                 for connection in meeting.connections.values():
                     connection.close()
             else:
                 last_failure.record(meeting.connections, is_known_to_rank_zero=not watchdog.has_lost_rank_zero)
-            if is_own_group and dist.is_initialized():
-                if watchdog.failure is not None and torch.cuda.is_initialized():
-                    dist.distributed_c10d._abort_process_group()  # destroying it would wait for pending NCCL kernels
-                else:
-                    dist.destroy_process_group()
-            elif self._control_group is not None:
-                dist.destroy_process_group(self._control_group)
-            groups.clear()
-            self._watchdog = self._control_group = None
-            self._functions.clear()
 
         self._cleanup.callback(close)
         self._cleanup.enter_context(override_environment(build_owner_variables()))
@@ -361,26 +418,30 @@ def init_distributed(*, timeout_minutes: float = 10.0, is_stopped: Callable[[], 
     return ranks
 
 
-def _interrupt_gloo(group: Any) -> None:
-    """Make a group's pending CPU operations raise. gloo has no abort, but closes all connections after a timeout."""
+def _interrupt_group(group: Any) -> None:
+    """End a group's pending operations: those on the CPU raise, and those on a GPU return partial data."""
     for peer in range(group.size()):
         if peer != group.rank():
-            with suppress(RuntimeError):
-                group.recv([torch.zeros(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+            with suppress(RuntimeError):  # gloo has no abort, but closes all connections after a timeout
+                group.recv([torch.zeros(1, device="cpu")], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+    group.abort()
 
 
 @contextmanager
 def _during_compilation(on_start: Callable[[Any], None], on_end: Callable[[Any], None]) -> Iterator[None]:
-    """Call the functions around every compilation by torch.compile, including that of a backward pass."""
-    handler = torch._dynamo.callback_handler
-    handler.register_start_callback(on_start)
-    handler.register_end_callback(on_end)
+    """Call the functions around every compilation by torch.compile, including that of a backward pass.
+
+    If torch lacks its private hooks for this, they are not called, and compilation counts toward the timeout.
+    """
+    with SkipIfMissing():
+        torch._dynamo.callback_handler.register_end_callback(on_end)
+        torch._dynamo.callback_handler.register_start_callback(on_start)
     try:
         yield
     finally:
-        with suppress(ValueError):  # torch.compiler.reset() has removed them
-            handler.remove_start_callback(on_start)
-            handler.remove_end_callback(on_end)
+        with SkipIfMissing(), suppress(ValueError):  # torch.compiler.reset() has removed them
+            torch._dynamo.callback_handler.remove_end_callback(on_end)
+            torch._dynamo.callback_handler.remove_start_callback(on_start)
 
 
 class _TensorPickler(pickle.Pickler):

@@ -2,6 +2,9 @@
 
 A thread on each rank exchanges heartbeats (JSON lines) with rank 0, over its own connection. The backends' timeouts
 cannot do this: they name no rank, and cannot distinguish a frozen rank from one that compiles or writes a checkpoint.
+
+After a failure, the watchdog makes blocked collectives raise. If the rank has not left the run near the end of the
+grace period, the watchdog exits the process. If the watchdog cannot run either, the `Supervisor` kills it.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from llama_c4.config import errors
 from llama_c4.config.formatting import format_count
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, STOP_SIGNALS, Stopped
+from llama_c4.runtime.supervisor import Supervisor
 
 logger = get_logger(__name__)
 
@@ -34,8 +38,8 @@ MIN_STALL_SECONDS = 60.0
 """Ranks that respond get at least this long to make progress, because the first update loads libraries."""
 STOP_SILENCE_SECONDS, STOP_STALL_SECONDS = 10.0, 120.0
 """After a stop signal, the longest waits for a rank that does not respond, and for progress."""
-GRACE_SECONDS = 20.0
-"""The time that a rank gets to leave a failed run, before its process is ended."""
+GRACE_SECONDS = 30.0
+"""The time that a rank gets to leave a failed run. Its last sixth is reserved for a forced exit."""
 RESUME_HINT = "Run the same command to resume from the latest checkpoint, with any number of processes."
 _MAX_MESSAGE_LENGTH = 10_000
 _KINDS = (
@@ -82,6 +86,7 @@ class _Peer:
     unread: bytes = b""
     silent_seconds: float = 0.0
     heartbeat: dict[str, Any] = field(default_factory=dict)
+    has_failed: bool = False
     has_left: threading.Event = field(default_factory=threading.Event)
 
 
@@ -90,10 +95,12 @@ class Watchdog:
 
     Attributes:
         progress: A counter that the rank increments whenever it advances.
-        long_work: The number of announced tasks that the rank is in. Any rank's task suspends the progress check.
+        long_work: The number of announced tasks that the rank is in; see `is_busy`.
+        is_waiting: True while the rank waits for other ranks.
         failure: The first failure that this rank has learned of.
         has_lost_rank_zero: True if rank 0 has exited or is frozen, and so cannot report the failure.
-        interrupt: Makes blocked collectives raise. Called after a failure, repeatedly, with the seconds since then.
+        interrupt: Makes blocked collectives raise. Called repeatedly after a failure, with the used grace period.
+        wait_for_device: Returns once the GPU has finished the work that is queued at the time of the call.
         before_exit: Records the error if the process has to be ended, because its main thread remains blocked.
     """
 
@@ -106,15 +113,25 @@ class Watchdog:
             connections: Rank → connection: to all other ranks on rank 0, and to rank 0 elsewhere.
             hosts: Each rank's host name.
         """
-        self.progress, self.long_work, self.has_lost_rank_zero = 0, 0, False
+        self.progress, self.long_work, self.is_waiting, self.has_lost_rank_zero = 0, 0, False, False
         self.failure: Failure | None = None
         self.interrupt: Callable[[float], None] = lambda seconds: None
+        self.wait_for_device: Callable[[], None] = lambda: None
         self.before_exit: Callable[[Exception], None] = lambda error: None
         self._rank, self._hosts, self._timeout_seconds = rank, hosts, timeout_seconds
         self._peers = [_Peer(peer, connection) for peer, connection in connections.items()]
         self._lock, self._has_failed, self._is_closed = threading.RLock(), threading.Event(), False
         self._watched_thread, self._is_signalled = threading.get_ident(), False
-        self._stalled_seconds, self._last_progress = 0.0, 0
+        self._stall_limit_seconds = max(timeout_seconds, MIN_STALL_SECONDS)
+        self._stalled_seconds, self._last_progress = 0.0, 0  # of all ranks together
+        self._blocked_seconds, self._last_own_progress = 0.0, 0  # since this rank or its device last advanced
+        self._overtime_seconds = self._leaving_seconds = 0.0  # since the failure, in and outside announced work
+        self._calls: dict[str, threading.Thread] = {}
+        self._supervisor = Supervisor(
+            f"error: rank {rank} on {hosts[rank]} is blocked in a call that cannot be interrupted, such as a kernel "
+            f"launch, and is killed (runtime.timeout_minutes={timeout_seconds / 60:g}). {RESUME_HINT}"
+        )
+        self._supervisor.renew(timeout_seconds + GRACE_SECONDS)
         self._wakeup, self._waker = socket.socketpair()
         for connection in (self._wakeup, self._waker, *connections.values()):
             connection.setblocking(False)
@@ -124,6 +141,14 @@ class Watchdog:
             self._previous_wakeup_fd = signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
         self._thread.start()
+
+    @property
+    def is_busy(self) -> bool:
+        """True during announced work, unless the rank waits for others or for a GPU that no longer advances.
+
+        Any busy rank suspends the progress check, and a busy rank gets more time to leave a failed run.
+        """
+        return self.long_work > 0 and not self.is_waiting and self._blocked_seconds < self._stall_limit_seconds
 
     def fail(self, failure: Failure) -> None:
         """End the run on all ranks, unless it has already failed."""
@@ -139,14 +164,26 @@ class Watchdog:
         self._has_failed.wait(seconds)
         return self.failure
 
-    def close(self) -> None:
-        """Stop the thread, but keep the connections open. After a failure, first let rank 0 record it."""
+    def poll(self) -> Failure | None:
+        """Return the failure, also if its message has arrived but the thread has not read it yet."""
+        for peer in self._peers:
+            self._read(peer)
+        return self.failure
+
+    def leave(self) -> None:
+        """Notify the other ranks that this rank is done. After a failure, first let rank 0 record it."""
         if self.failure is not None and self._rank > 0 and not self.has_lost_rank_zero:
             self._peers[0].has_left.wait(GRACE_SECONDS / 2)
+        self._send(leaves=True)
+
+    def close(self) -> None:
+        """Stop the thread and the supervisor, but keep the connections open."""
         self._is_closed = True
         self._wake()
         self._thread.join()
-        self._send(leaves=True)
+        for call in self._calls.values():
+            call.join()
+        self._supervisor.close()
         if self._previous_wakeup_fd is not None:
             signal.set_wakeup_fd(self._previous_wakeup_fd)
         self._wakeup.close()
@@ -162,7 +199,7 @@ class Watchdog:
                 send_message(peer.connection, **message)
 
     def _watch(self) -> None:
-        interval, last_beat, failed_seconds = min(1.0, self._timeout_seconds / 8), time.monotonic(), 0.0
+        interval, last_beat = min(1.0, self._timeout_seconds / 8), time.monotonic()
         with selectors.DefaultSelector() as selector:
             selector.register(self._wakeup, selectors.EVENT_READ)
             for peer in self._peers:
@@ -177,32 +214,63 @@ class Watchdog:
                 if time.monotonic() >= last_beat + interval:
                     last_beat = time.monotonic()
                     self._beat(interval)
-                    failed_seconds += interval if self.failure else 0.0
-                if self.failure is not None:
-                    self.interrupt(failed_seconds)
-                    # Announced work may be a checkpoint, which is worth finishing.
-                    if failed_seconds > max(GRACE_SECONDS, self._timeout_seconds if self.long_work else 0.0):
-                        self._exit(self.failure.to_error())
+                    if self.failure is not None and self._count_overtime() > 0:
+                        self._overtime_seconds += interval
+                    elif self.failure is not None:
+                        self._leaving_seconds += interval
+                if self.failure is None:
+                    self._supervisor.renew(self._timeout_seconds + GRACE_SECONDS)
+                else:
+                    self._enforce_exit(self.failure)
+
+    def _count_overtime(self) -> float:
+        """Return the seconds that a failed rank may still spend on announced work, such as finishing a checkpoint."""
+        return max(0.0, self._timeout_seconds - self._overtime_seconds) if self.is_busy else 0.0
+
+    def _enforce_exit(self, failure: Failure) -> None:
+        # An NCCL abort can corrupt what the other ranks receive, so rank 0, which writes, must know of it first.
+        if self._rank == 0 or self._peers[0].has_failed or self._peers[0].has_left.is_set():
+            self._call_in_background(self.interrupt, self._leaving_seconds)
+        remaining_seconds = GRACE_SECONDS - self._leaving_seconds + self._count_overtime()
+        self._supervisor.renew(max(remaining_seconds, GRACE_SECONDS / 6))
+        if remaining_seconds <= GRACE_SECONDS / 6:
+            self._exit(failure.to_error())
+
+    def _call_in_background(self, function: Callable[..., None], *args: Any) -> None:
+        """Call a function that may never return, unless its previous call is still running."""
+        name = function.__name__
+        if name not in self._calls or not self._calls[name].is_alive():
+            self._calls[name] = threading.Thread(target=function, args=args, name=name, daemon=True)
+            self._calls[name].start()
+
+    def _check_device(self) -> None:
+        with suppress(RuntimeError):  # the main thread gets the same CUDA error
+            self.wait_for_device()
+            self._blocked_seconds = 0.0
 
     def _read(self, peer: _Peer) -> bool:
         """Handle a peer's messages, and return whether its connection is still open."""
-        try:
-            data = peer.connection.recv(1 << 16)
-        except OSError:
-            data = b""
-        *lines, peer.unread = (peer.unread + data).split(b"\n")
-        peer.silent_seconds = 0.0
-        for message in map(json.loads, lines):
-            if "failure" in message:
-                self.fail(Failure(*message["failure"]))
-            elif "leaves" in message:
-                peer.has_left.set()
-            else:
-                peer.heartbeat = message
-                self._is_signalled |= message["is_signalled"]
-        if not data and not peer.has_left.is_set():
-            self._lose(peer, errors.RankLostError, "has exited or is unreachable")
-        return bool(data)
+        with self._lock:
+            try:
+                data = peer.connection.recv(1 << 16)
+            except BlockingIOError:
+                return True
+            except OSError:
+                data = b""
+            *lines, peer.unread = (peer.unread + data).split(b"\n")
+            peer.silent_seconds = 0.0
+            for message in map(json.loads, lines):
+                if "failure" in message:
+                    peer.has_failed = True
+                    self.fail(Failure(*message["failure"]))
+                elif "leaves" in message:
+                    peer.has_left.set()
+                else:
+                    peer.heartbeat = message
+                    self._is_signalled |= message["is_signalled"]
+            if not data and not peer.has_left.is_set():
+                self._lose(peer, errors.RankLostError, "has exited or is unreachable")
+            return bool(data)
 
     def _lose(self, peer: _Peer, kind: type[Exception], reason: str) -> None:
         self.has_lost_rank_zero |= peer.rank == 0
@@ -211,8 +279,13 @@ class Watchdog:
         peer.has_left.set()
 
     def _beat(self, interval: float) -> None:
+        self._blocked_seconds = self._blocked_seconds + interval if self.progress == self._last_own_progress else 0.0
+        self._last_own_progress = self.progress
+        # NCCL calls return at once, so a stuck collective may block the host only later, during announced work.
+        if self.long_work and self._blocked_seconds >= self._stall_limit_seconds / 4:
+            self._call_in_background(self._check_device)
         # Read in this order, because announced work counts as progress before it ends.
-        heartbeat = {"is_busy": self.long_work > 0, "progress": self.progress, "location": self._locate()}
+        heartbeat = {"is_busy": self.is_busy, "progress": self.progress, "location": self._locate()}
         self._send(**heartbeat, is_signalled=self._is_signalled)
         timeout, setting = self._timeout_seconds, f"runtime.timeout_minutes={self._timeout_seconds / 60:g}"
         kind = Stopped if self._is_signalled else errors.RankLostError
@@ -222,12 +295,13 @@ class Watchdog:
             if peer.silent_seconds >= limit and not peer.has_left.is_set():
                 cause = "stopping without a checkpoint" if self._is_signalled else setting
                 self._lose(peer, kind, f"has not responded for {limit:g} seconds ({cause})")
-        if self._rank > 0:
+        if self._rank > 0 and not self._peers[0].has_left.is_set():
             return
-        heartbeats = {0: heartbeat} | {peer.rank: peer.heartbeat for peer in self._peers if peer.heartbeat}
+        peers = [peer for peer in self._peers if peer.heartbeat and not peer.has_left.is_set()]
+        heartbeats = {self._rank: heartbeat} | {peer.rank: peer.heartbeat for peer in peers}
         progress = sum(beat["progress"] for beat in heartbeats.values())
         self._stalled_seconds = self._stalled_seconds + interval if progress == self._last_progress else 0.0
-        self._last_progress, limit = progress, max(timeout, MIN_STALL_SECONDS)
+        self._last_progress, limit = progress, self._stall_limit_seconds
         if any(beat["is_busy"] for beat in heartbeats.values()):
             limit = LONG_TIMEOUT_SECONDS
         elif self._is_signalled:
@@ -257,9 +331,9 @@ class Watchdog:
         )
 
     def _exit(self, error: Exception) -> None:
-        """End a process that is blocked where nothing can interrupt it, such as in a GPU kernel."""
-        logger.error(str(error))
-        recording = threading.Thread(target=self.before_exit, args=(error,), daemon=True)  # the disk may hang too
-        recording.start()
-        recording.join(GRACE_SECONDS)
-        os._exit(EXIT_STOPPED if isinstance(error, Stopped) else 1)
+        """End a process whose main thread remains blocked. If the disk hangs too, the supervisor ends it."""
+        try:
+            logger.error(str(error))
+            self.before_exit(error)
+        finally:
+            os._exit(EXIT_STOPPED if isinstance(error, Stopped) else 1)

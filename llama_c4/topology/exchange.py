@@ -37,7 +37,7 @@ class Exchange:
 
     def __init__(self, ranks: Ranks, num_workers: int) -> None:
         self.workers = select_rank_workers(num_workers, ranks.rank, ranks.size)
-        self._ranks, self._num_workers, self._is_connected = ranks, num_workers, False
+        self._ranks, self._num_workers = ranks, num_workers
         self._transfer: _Transfer | None = None
 
     @property
@@ -61,7 +61,7 @@ class Exchange:
         else:
             routes = plan_routes(round, self._num_workers, self.workers)
             received = rows.new_empty(len(routes.sources), rows.shape[1])
-            self._connect(rows.device)
+            self._ranks.connect_device(rows.device)  # NCCL requires all ranks to take part in a group's first call
             # Receives come first: gloo sends data only once the receiver has announced its buffer, and an
             # announcement that is queued behind this rank's own data would make the two directions take turns.
             requests = _start(
@@ -85,7 +85,7 @@ class Exchange:
 
         Rows travel one at a time, so rank 0's device needs room for only one more row.
         """
-        self._connect(rows.device)
+        self._ranks.connect_device(rows.device)
         if not self._ranks.is_rank_zero:
             for row in rows.split(1):
                 _wait(_start([dist.P2POp(dist.isend, row.contiguous(), 0)]))
@@ -105,12 +105,6 @@ class Exchange:
         row = rows[index : index + 1] if worker in self.workers else rows.new_empty(1, rows.shape[1])
         dist.broadcast(row, src=owner)
         return row
-
-    def _connect(self, device: torch.device) -> None:
-        """Run one collective before the first message: NCCL requires all ranks to take part in a group's first call."""
-        if not self._is_connected:
-            self._ranks.all_reduce([torch.zeros(1, device=device)])
-            self._is_connected = True
 
 
 def _start(operations: list[dist.P2POp]) -> Sequence[dist.Work]:

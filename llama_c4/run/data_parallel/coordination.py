@@ -67,4 +67,5 @@ class RankZeroProbe:
     def measure(self, engine: Any, progress: Progress) -> Record | None:
         """Measure while the other ranks wait."""
         with self.ranks.rank_zero_work():
+            self.ranks.synchronize()
             return self.probe.measure(engine, progress)

@@ -10,10 +10,13 @@ import torch
 from torch import nn
 
 import llama_c4
+from llama_c4.commands.train import train_main
 from llama_c4.log import log_once
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.runs import records
+from tests.end_to_end.training.test_rank_coordination import assert_success, start_on_two_ranks
 from tests.hidden_names import hide
+from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
 
@@ -53,3 +56,14 @@ def test_run_without_a_private_name_has_the_same_losses_and_one_warning(
     assert len(losses) > 3 and losses == pytest.approx(expected_losses, rel=1e-6)  # the modules round differently
     (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert name in warning and torch.__version__ in warning
+
+
+def train_without_compilation_hooks(overrides: list[str]) -> int:
+    with hide(torch._dynamo, "callback_handler"):
+        return train_main([*overrides, "training.total_tokens=384", "training.epoch_tokens=384"])
+
+
+def test_ranks_train_without_the_hooks_that_announce_compilation(micro: list[str], warm: WarmStart) -> None:
+    ranks = start_on_two_ranks(warm, train_without_compilation_hooks, micro)
+    assert_success(ranks)
+    assert ranks[0].output()[1].count("callback_handler") == 1

@@ -1,0 +1,71 @@
+"""A small process that kills a rank whose Python threads no longer run. Imports only the standard library.
+
+A call that blocks while it holds the GIL, such as a kernel launch into a full queue, also stops the watchdog thread.
+torch's NCCL timeout and `faulthandler` need no GIL, but they follow the clock, so they would also end a suspended job.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+_TICK_SECONDS = 0.25
+
+
+class Supervisor:
+    """The handle of the supervisor process, in the process that it supervises."""
+
+    def __init__(self, message: str) -> None:
+        """Start the supervisor. It prints the message before it kills this process."""
+        command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), message]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0)
+        assert self._process.stdin is not None
+        self._pipe = self._process.stdin
+        os.set_blocking(self._pipe.fileno(), False)
+
+    def renew(self, seconds: float) -> None:
+        """Allow this process to run for this many seconds from now."""
+        with suppress(OSError):  # the supervisor was killed
+            self._pipe.write(b"%f\n" % seconds)
+
+    def close(self) -> None:
+        """End the supervisor."""
+        self._process.kill()
+        self._process.wait()
+        self._pipe.close()
+
+
+def _supervise(pid: int, message: str) -> None:
+    # Launchers send these to every process of a job, and the rank may hang while it handles them.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    remaining_seconds = float("inf")
+    while os.getppid() == pid:
+        if remaining_seconds <= 0:
+            with suppress(OSError):
+                if select.select([], [2], [], _TICK_SECONDS)[1]:  # a full pipe must not prevent the kill
+                    os.write(2, f"{message}\n".encode())
+            os.kill(pid, signal.SIGKILL)
+            return
+        if select.select([0], [], [], _TICK_SECONDS)[0]:
+            if not (lines := os.read(0, 1 << 16).split()):
+                return
+            remaining_seconds = float(lines[-1])
+        elif not _is_suspended(pid):  # count ticks instead of reading the clock, as this process may be suspended too
+            remaining_seconds -= _TICK_SECONDS
+
+
+def _is_suspended(pid: int) -> bool:
+    """Check whether a signal or a debugger has stopped the process. Always False without Linux's /proc."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
+    return False
+
+
+if __name__ == "__main__":
+    _supervise(int(sys.argv[1]), sys.argv[2])

@@ -1,0 +1,290 @@
+"""A stuck run ends on all ranks, and one rank's failure raises on the others, on CPUs and on emulated GPUs."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import llama_c4
+from llama_c4.checkpoint.paths import list_checkpoints
+from llama_c4.checkpoint.run_folder import read_status
+from llama_c4.commands.train import train_main
+from llama_c4.config.errors import RankError, RankLostError, TrainingError
+from llama_c4.runtime import distributed, supervisor, watchdog
+from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.distributed import init_distributed
+from llama_c4.runtime.watchdog import Watchdog
+from llama_c4.training_plan import Progress
+from tests.emulated_gpu import controls
+from tests.end_to_end.training.test_rank_coordination import assert_success, start_on_two_ranks
+from tests.warm_start import WarmStart
+
+pytestmark = pytest.mark.slow
+
+SHORT = ["training.total_tokens=640", "training.epoch_tokens=640", "training.micro_batch_size=4"]
+SHORT += ["logging.progress=off", "evaluation.samples=0", "evaluation.full_at_end=false"]
+"""Five updates of one micro-step."""
+ON_GPU = ["runtime.device=cuda", "runtime.precision=float32", "runtime.compile=false"]
+PACKED = ["topology=packed4_awc", "training.micro_batch_size=2", "runtime.sync_every=1"]
+SUSPENDED_SECONDS = 7.0
+CHECKPOINTS = "training.rescue.every_minutes=0"
+
+
+@pytest.fixture
+def on_gpu(micro: list[str]) -> list[str]:
+    return [*micro, *SHORT, *ON_GPU]
+
+
+def find_watchdog() -> Watchdog:
+    return next(thread for thread in threading.enumerate() if thread.name == "watchdog")._target.__self__
+
+
+def call_after_update(number: int, action: Callable[[], None]) -> None:
+    """Call the action once, between an optimizer step and its record."""
+    finish = Progress.finish
+
+    def finish_and_act(progress: Progress, update: Any) -> None:
+        finish(progress, update)
+        if progress.update == number:
+            Progress.finish = finish
+            action()
+
+    Progress.finish = finish_and_act
+
+
+# --- the main thread cannot be interrupted ---
+
+
+def train_until_launches_block(overrides: list[str]) -> int:
+    def block() -> None:
+        dog = find_watchdog()
+        dog._timeout_seconds, watchdog.GRACE_SECONDS, limits = 3.0, 0.0, []
+        dog._peers[0].has_left.set()  # or a slow rank would count as frozen
+        dog._supervisor.renew = lambda seconds, renew=dog._supervisor.renew: limits.append(renew(seconds))
+        while len(limits) < 2:
+            time.sleep(0.01)
+        controls.block_launches()
+        torch.ones(1, device="cuda")
+
+    call_after_update(2, block)
+    return train_main(overrides)
+
+
+@pytest.mark.emulated_gpu
+def test_ranks_that_block_with_the_gil_are_killed(on_gpu: list[str], emulated: WarmStart) -> None:
+    ranks = start_on_two_ranks(emulated, train_until_launches_block, on_gpu)
+    assert [process.wait() for process in ranks] == [-signal.SIGKILL] * 2
+    assert all("is blocked in a call that cannot be interrupted" in process.output()[1] for process in ranks)
+
+
+def shorten_grace_period_after_leaving() -> None:
+    def leave(dog: Watchdog, leave: Any = Watchdog.leave) -> None:
+        leave(dog)
+        watchdog.GRACE_SECONDS, dog._stall_limit_seconds = 3.0, 1.0
+
+    Watchdog.leave = leave
+
+
+def diverge_with_an_abort_that_blocks(overrides: list[str]) -> int:
+    controls.block_aborts()
+    shorten_grace_period_after_leaving()
+    return train_main([*overrides, "optim.lr=1e30"])
+
+
+@pytest.mark.emulated_gpu
+def test_ranks_exit_if_the_abort_never_returns(on_gpu: list[str], emulated: WarmStart, tmp_path: Path) -> None:
+    ranks = start_on_two_ranks(emulated, diverge_with_an_abort_that_blocks, on_gpu)
+    assert {process.wait() for process in ranks} <= {1, -signal.SIGKILL}
+    assert read_status(tmp_path / "runs" / "micro")["state"] == "diverged"
+
+
+def close_a_group_that_blocks_on_rank_one() -> int:
+    with init_distributed() as ranks:
+        ranks.agree()
+        if not ranks.is_rank_zero:
+            shorten_grace_period_after_leaving()
+            dist.destroy_process_group = threading.Event().wait
+    return 0
+
+
+def test_last_rank_exits_if_destroying_the_group_never_returns(warm: WarmStart) -> None:
+    first, second = start_on_two_ranks(warm, close_a_group_that_blocks_on_rank_one)
+    assert first.wait() == 0 and second.wait() in (1, -signal.SIGKILL)
+
+
+def fail_with_an_operation_that_never_completes(marker: Path) -> int:
+    """Run as one rank. Rank 0 keeps its connections open, so nothing ends rank 1's all-reduce."""
+    distributed._interrupt_group, watchdog.GRACE_SECONDS = lambda group: None, 3600.0
+    with pytest.raises((ValueError, RankError)), init_distributed() as ranks:
+        group = dist.group.WORLD  # as DDP holds it
+        if not ranks.is_rank_zero:
+            dist.all_reduce(torch.zeros(1), async_op=True)
+            raise ValueError
+        ranks._watchdog.wait_for_failure(3600)
+        ranks.agree()
+    while ranks.is_rank_zero and not marker.exists():
+        time.sleep(0.01)
+    del group
+    marker.touch()
+    return 0
+
+
+def test_dropping_a_failed_group_does_not_wait_for_its_operations(warm: WarmStart, tmp_path: Path) -> None:
+    assert_success(start_on_two_ranks(warm, fail_with_an_operation_that_never_completes, tmp_path / "dropped"))
+
+
+def wait_in_announced_work_for_a_stuck_rank() -> int:
+    with pytest.raises(RankLostError, match="no rank has made progress"), init_distributed() as ranks:
+        if ranks.is_rank_zero:
+            ranks._watchdog._stall_limit_seconds = 1.0
+        else:
+            ranks._watchdog.wait_for_failure(3600)
+        with ranks.long_work():
+            ranks.agree()
+    return 0
+
+
+def test_waiting_for_a_stuck_rank_is_not_announced_work(warm: WarmStart) -> None:
+    assert_success(start_on_two_ranks(warm, wait_in_announced_work_for_a_stuck_rank))
+
+
+def finish_announced_work_after_a_failure(marker: Path) -> int:
+    with pytest.raises((ValueError, RankError)), init_distributed() as ranks:
+        if not ranks.is_rank_zero:
+            while not marker.exists():
+                time.sleep(0.01)
+            raise ValueError
+        with ranks.long_work():
+            marker.touch()
+            while ranks._watchdog._overtime_seconds < 2:
+                time.sleep(0.01)
+            assert ranks._watchdog._leaving_seconds == 0
+        ranks.agree()
+    return 0
+
+
+def test_announced_work_does_not_use_up_the_grace_period(warm: WarmStart, tmp_path: Path) -> None:
+    assert_success(start_on_two_ranks(warm, finish_announced_work_after_a_failure, tmp_path / "working"))
+
+
+def suspend_for_longer_than_the_timeout() -> int:
+    with init_distributed() as ranks:
+        dog, beats = ranks._watchdog, []
+        dog._beat = lambda interval, beat=dog._beat: beats.append(beat(interval))
+
+        def wait_for_beats() -> None:
+            beats.clear()
+            while len(beats) < 2:
+                time.sleep(0.01)
+
+        ranks.agree()
+        dog._timeout_seconds, watchdog.GRACE_SECONDS = SUSPENDED_SECONDS - 1, 0.0
+        wait_for_beats()
+        os.kill(os.getpid(), signal.SIGSTOP)
+        wait_for_beats()
+        dog._timeout_seconds, watchdog.GRACE_SECONDS = 600.0, 30.0
+        ranks.agree()
+    return 0
+
+
+def test_suspended_job_continues(warm: WarmStart) -> None:
+    ranks = start_on_two_ranks(warm, suspend_for_longer_than_the_timeout)
+    while not all(supervisor._is_suspended(process.pid) for process in ranks):
+        time.sleep(0.01)
+    time.sleep(SUSPENDED_SECONDS)  # the elapsed time is the fault
+    for process in ranks:
+        process.send_signal(signal.SIGCONT)
+    assert_success(ranks)
+
+
+# --- NCCL is aborted, and the process trains again ---
+
+
+def list_written_updates(folder: Path) -> set[int]:
+    checkpoints = {torch.load(path)["parts"]["progress"]["update"] for path in list_checkpoints(folder)}
+    paths = [*folder.glob("metrics.jsonl"), *folder.glob("dynamics/scalars.jsonl")]
+    lines = [line for path in paths for line in path.read_text().splitlines()]
+    return checkpoints | {json.loads(line)["update"] for line in lines}
+
+
+def stall_nccl_and_resume(overrides: list[str], folder: Path) -> int:
+    def stall() -> None:
+        find_watchdog()._stall_limit_seconds = 2.0
+        controls.stall_nccl()
+
+    call_after_update(2, stall)
+    with pytest.raises(RankLostError, match="no rank has made progress"):
+        llama_c4.train(llama_c4.compose(*overrides))
+    if os.environ["RANK"] == "0":
+        assert read_status(folder)["state"] == "failed"
+        assert max(list_written_updates(folder), default=0) <= 2
+    controls.get_variable("stalls_nccl").value = 0
+    llama_c4.train(llama_c4.compose(*overrides))
+    return 0
+
+
+@pytest.mark.parametrize(
+    "waiting",
+    [
+        ["logging.log_every=1"],
+        [CHECKPOINTS, "logging.log_every=100"],
+        ["dynamics.norms=1", "logging.log_every=100"],
+        [*PACKED, CHECKPOINTS, "logging.log_every=1"],
+    ],
+    ids=["record", "checkpoint", "dynamics", "packed"],
+)
+@pytest.mark.emulated_gpu
+def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
+    waiting: list[str], on_gpu: list[str], emulated: WarmStart, tmp_path: Path
+) -> None:
+    """The host notices the stuck collective only when it next reads a value, which may be in announced work."""
+    folder = tmp_path / "runs" / "micro"
+    assert_success(start_on_two_ranks(emulated, stall_nccl_and_resume, [*on_gpu, *waiting], folder))
+    assert read_json(folder / "result.json")["update"] == 5
+
+
+def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], update: int) -> int:
+    def advance(progress: Progress, num_sequences: int, advance: Any = Progress.advance) -> None:
+        if os.environ["RANK"] == "1" and progress.update + 1 == update:
+            Progress.advance = advance
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        advance(progress, num_sequences)
+
+    Progress.advance = advance
+    with pytest.raises(TrainingError, match="cuda:1 is out of memory"):
+        llama_c4.train(llama_c4.compose(*overrides))
+    llama_c4.train(llama_c4.compose(*overrides))
+    return 0
+
+
+@pytest.mark.parametrize(("topology", "update"), [([], 1), (PACKED, 3)], ids=["first update", "packed"])
+@pytest.mark.emulated_gpu
+def test_error_on_one_gpu_raises_on_the_other_and_the_next_run_trains(
+    topology: list[str], update: int, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
+) -> None:
+    assert_success(start_on_two_ranks(emulated, run_out_of_memory_on_rank_one_and_resume, [*on_gpu, *topology], update))
+    assert read_status(tmp_path / "runs" / "micro")["state"] == "finished"
+
+
+def train_deterministically(overrides: list[str]) -> int:
+    assert train_main([*overrides, "runtime.deterministic=true", "training.total_tokens=384"]) == 0
+    getenv = ctypes.CDLL(None).getenv  # os.environ does not see what C++ sets
+    getenv.restype = ctypes.c_char_p
+    assert getenv(b"NCCL_ALGO") == b"^NVLS"
+    return 0
+
+
+@pytest.mark.emulated_gpu
+def test_deterministic_run_excludes_the_nondeterministic_nccl_algorithm(on_gpu: list[str], emulated: WarmStart) -> None:
+    assert_success(start_on_two_ranks(emulated, train_deterministically, on_gpu))
