@@ -35,7 +35,7 @@ def test_compilation_needs_no_private_module(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(torch, "compile", lambda function, **_: real_compile(function, backend="eager"))
     monkeypatch.setattr(torch, "__version__", "99.0.0")
     look_up = compile_for_shape(lambda ids: torch.arange(3)[ids], shape=(1,), mode="default")
-    with hide(torch._dynamo, "config"), hide(torch._dynamo, "exc"):
+    with hide(torch._dynamo, "config", "exc"):
         assert look_up(torch.tensor([2])) == 2
         with pytest.raises(IndexError):
             look_up(torch.tensor([3]))

@@ -1,0 +1,126 @@
+"""What users bring to a GPU run: extra state, TF32 settings, their own `srun` options and another torch version."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import llama_c4
+from llama_c4.model.custom import build_custom_model
+from tests.custom_models import TOY
+from tests.emulated_gpu.machine import EmulatedGpus
+from tests.end_to_end.conftest import ROOT, micro_overrides, quiet_environment
+from tests.end_to_end.runs import records
+from tests.hidden_names import hide
+
+pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
+
+GPU = ["runtime.device=cuda", "runtime.compile=false"]
+CUSTOM = [f"model._target_={__name__}.RunningMean", *TOY]
+
+
+class RunningMean(nn.Module):
+    """A bigram model whose extra state is a tensor on its device, either bare or in a dict with a CPU tensor."""
+
+    def __init__(self, vocab_size: int, is_bare: bool = False) -> None:
+        super().__init__()
+        self.table, self.is_bare = nn.Embedding(vocab_size, vocab_size), is_bare
+        self.register_buffer("mean", torch.zeros(vocab_size), persistent=False)
+        self.count = torch.zeros(())
+
+    def get_extra_state(self) -> Any:
+        return self.mean if self.is_bare else {"mean": self.mean, "count": self.count}
+
+    def set_extra_state(self, state: Any) -> None:
+        self.mean, self.count = (state, self.count) if self.is_bare else (state["mean"], state["count"])
+        assert self.count.is_cpu
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        logits = self.table(tokens) - self.mean
+        if self.training:
+            self.mean = self.mean.lerp(logits.detach().mean((0, 1)), 0.5)
+        return logits
+
+
+def read_losses(run_dir: Path) -> list[float]:
+    losses = [row["loss"] for row in records(run_dir) if "loss" in row]
+    assert len(losses) > 3
+    return losses
+
+
+def test_extra_state_of_rank_zero_arrives_on_each_ranks_own_gpu(
+    emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
+) -> None:
+    command = ["train.py", *CUSTOM, f"data.cache_dir={micro_cache}", f"run.output_dir={tmp_path}"]
+    for name, overrides in (("cpu", []), ("gpu", GPU)):
+        for rank in emulated.start_ranks(
+            [*command, *overrides, f"run.name={name}"], 2, environment=quiet_environment()
+        ):
+            assert rank.wait() == 0, rank.output()
+    assert read_losses(tmp_path / "gpu") == pytest.approx(read_losses(tmp_path / "cpu"), rel=1e-6)
+
+
+def reload_bare_extra_state() -> str:
+    config: Any = llama_c4.compose(*CUSTOM, "+model.is_bare=true").model
+    model = build_custom_model(config, seed=0, device=torch.device("cuda"), dtype=torch.float32)
+    model.load_state_dict({name: tensor.cpu() for name, tensor in model.state_dict().items()})  # as from a checkpoint
+    return str(model.module.mean.device)
+
+
+def test_a_bare_tensor_of_extra_state_returns_to_the_gpu(emulated: EmulatedGpus) -> None:
+    assert emulated.call(reload_bare_extra_state) == "cuda:0"
+
+
+def test_tasks_with_one_visible_gpu_each_get_one_warning(
+    emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
+) -> None:
+    command = ["train.py", *micro_overrides(micro_cache, tmp_path), *GPU]
+    command += ["training.total_tokens=128", "training.epoch_tokens=128", "lr_schedule.warmup_steps=0"]
+    ranks = [
+        emulated.start(
+            command, cwd=ROOT, environment=quiet_environment() | variables | {"CUDA_VISIBLE_DEVICES": str(rank)}
+        )
+        for rank, variables in enumerate(emulated.build_rank_variables(2))
+    ]
+    assert [rank.wait() for rank in ranks] == [0, 0], [rank.output() for rank in ranks]
+    assert ["".join(rank.output()).count("--gpu-bind=none") for rank in ranks] == [1, 0]
+
+
+def train_toy(cache: Path, runs: Path, *overrides: str) -> list[float]:
+    budget = ["training.total_tokens=640", "training.epoch_tokens=640", "logging.log_every=1"]
+    llama_c4.train(llama_c4.compose(*micro_overrides(cache, runs), *budget, *overrides))
+    return read_losses(runs / "micro")
+
+
+def measure_dynamics_with_tf32(cache: Path, runs: Path) -> str:
+    torch.backends.cuda.matmul.fp32_precision = "tf32"
+    train_toy(cache, runs, *GPU, "dynamics=basic", "evaluation.forward_tolerance=0.02")
+    return str(torch.backends.cuda.matmul.fp32_precision)
+
+
+def test_measurements_keep_the_tf32_setting_of_the_caller(
+    emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
+) -> None:
+    assert emulated.call(measure_dynamics_with_tf32, micro_cache, tmp_path) == "tf32"
+    assert {"dynamics_time", "forward_agreement"} <= {row["kind"] for row in records(tmp_path / "micro")}
+
+
+def train_with_hidden_names(cache: Path, runs: Path, names: list[str]) -> int:
+    with hide(torch if hasattr(torch, names[0]) else Tensor, *names):
+        train_toy(cache, runs, *GPU, "runtime.cuda_graph=true")
+    return 0
+
+
+@pytest.mark.parametrize("names", [["_foreach_norm", "_foreach_copy_"], ["_post_accumulate_grad_hooks"]])
+def test_gpu_run_without_private_names_matches_the_cpu(
+    names: list[str], emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
+) -> None:
+    process = emulated.start_function(train_with_hidden_names, micro_cache, tmp_path, names, environment=os.environ)
+    assert process.wait() == 0, process.output()
+    assert [process.output()[1].count(f"private name {name},") for name in names] == [1] * len(names)
+    assert read_losses(tmp_path / "micro") == pytest.approx(train_toy(micro_cache, tmp_path / "cpu"), rel=1e-6)
