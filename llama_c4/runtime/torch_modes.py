@@ -97,8 +97,15 @@ def default_torch_modes() -> Iterator[None]:
         torch.autocast("cpu", enabled=False),
         torch.autocast("cuda", enabled=False) if torch.is_autocast_enabled("cuda") else nullcontext(),
     ):
+        # autocast caches cast weights until its outermost context ends, even a disabled one. Hide the enclosing
+        # contexts, or every forward pass would use the weights of the first.
+        depth = 1
+        while torch.autocast_decrement_nesting() > 0:
+            depth += 1
         try:
             torch.set_default_dtype(torch.float32)
             yield
         finally:
             torch.set_default_dtype(dtype)
+            for _ in range(depth):
+                torch.autocast_increment_nesting()

@@ -1,4 +1,4 @@
-"""`full_precision` with each of torch's ways to allow TF32, and `preserve_buffers`."""
+"""`full_precision` with each of torch's ways to allow TF32, `default_torch_modes` and `preserve_buffers`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from llama_c4.runtime.torch_modes import full_precision, preserve_buffers
+from llama_c4.runtime.torch_modes import default_torch_modes, full_precision, preserve_buffers
 from tests.hidden_names import hide
 
 CPU = torch.device("cpu")
@@ -64,6 +64,21 @@ def test_backends_still_follow_the_global_precision_after_full_precision() -> No
         pass
     backends.fp32_precision = "ieee"
     assert read_precision() == ["ieee", "ieee", "highest", False]
+
+
+@pytest.mark.parametrize("callers_autocast", [None, True, False])
+def test_autocast_sees_updated_weights_in_the_default_modes(callers_autocast: bool | None) -> None:
+    layer = nn.Linear(1, 1, bias=False)
+
+    def apply_weight(value: float) -> float:
+        nn.init.constant_(layer.weight, value)
+        with torch.autocast("cpu"):
+            return layer(torch.ones(1)).item()
+
+    caller = nullcontext() if callers_autocast is None else torch.autocast("cpu", enabled=callers_autocast)
+    with caller, default_torch_modes():
+        assert [apply_weight(1), apply_weight(2)] == [1, 2]
+    assert [apply_weight(3), apply_weight(4)] == [3, 4]
 
 
 @pytest.mark.parametrize("hidden_name", [None, "_buffers", "_non_persistent_buffers_set"])

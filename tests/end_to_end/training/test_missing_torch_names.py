@@ -30,9 +30,9 @@ PRIVATE_NAMES = [
 ]
 
 
-def train_losses(cache: Path, runs: Path) -> list[float]:
+def train_losses(cache: Path, runs: Path, *overrides: str) -> list[float]:
     budget = ["training.total_tokens=384", "training.epoch_tokens=384", "logging.log_every=1"]
-    llama_c4.train(llama_c4.compose(*micro_overrides(cache, runs), *budget))
+    llama_c4.train(llama_c4.compose(*micro_overrides(cache, runs), *budget, *overrides))
     return [row["loss"] for row in records(runs / "micro") if "loss" in row]
 
 
@@ -56,6 +56,13 @@ def test_run_without_a_private_name_has_the_same_losses_and_one_warning(
     assert len(losses) > 3 and losses == pytest.approx(expected_losses, rel=1e-6)  # the modules round differently
     (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert name in warning and torch.__version__ in warning
+
+
+def test_plain_path_trains_alike_in_bfloat16(expected_losses: list[float], micro_cache: Path, tmp_path: Path) -> None:
+    """Unlike the fast path, `nn.Linear` reads its weight from autocast's cache, which must not outlive an update."""
+    with hide(nn.Module, "_wrapped_call_impl"):
+        losses = train_losses(micro_cache, tmp_path, "runtime.precision=bfloat16")
+    assert losses == pytest.approx(expected_losses, rel=2e-4)
 
 
 def train_without_compilation_hooks(overrides: list[str]) -> int:
