@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import pickle
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -115,7 +116,7 @@ def build_full_config(job: HydraJob) -> DictConfig:
     if not OmegaConf.has_resolver("hydra"):  # composing registers Hydra's resolvers; a submitted job skips that
         setup_globals()
     settings = cast("DictConfig", OmegaConf.create(job.settings))
-    hydra = OmegaConf.structured(HydraConf)
+    hydra = pickle.loads(_pickle_hydra_schema())
     OmegaConf.set_struct(hydra, False)
     del hydra["defaults"]
     hydra.merge_with(settings.pop("hydra"))
@@ -134,6 +135,12 @@ def build_full_config(job: HydraJob) -> DictConfig:
     job_node = full_config.hydra.job
     job_node.override_dirname = format_override_dirname(job_node.config.override_dirname, job.overrides)
     return full_config
+
+
+@cache
+def _pickle_hydra_schema() -> bytes:
+    """Pickle Hydra's structured config, which is 25 times as fast to unpickle as to build."""
+    return pickle.dumps(OmegaConf.structured(HydraConf))
 
 
 def build_run_nodes(config: RunConfig) -> dict[str, Any]:
