@@ -6,12 +6,14 @@ the processes again.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import threading
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -26,7 +28,7 @@ from tests.launch.slurm.fixtures import (
     slurm_without_accounts,
 )
 from tests.metrics.wandb.server import WandbServer
-from tests.warm_start import WarmStart
+from tests.warm_start import GC_THRESHOLD, WarmStart
 
 __all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts"]  # fixtures
 
@@ -44,7 +46,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure() -> None:
-    """Restore SIGINT, which shells ignore in background jobs, and clear the W&B environment variables."""
+    """Restore SIGINT, which shells ignore in background jobs, clear the W&B variables, and collect garbage rarely."""
+    gc.set_threshold(GC_THRESHOLD)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for name in [name for name in os.environ if name.startswith("WANDB_")]:
@@ -52,10 +55,36 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Under xdist, schedule files with slow tests first, so that the workers finish at about the same time."""
+    """Under xdist, schedule short files last, so that the workers finish at about the same time."""
     if hasattr(config, "workerinput"):
         slow = {item.path for item in items if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: item.path not in slow)
+        items.sort(key=lambda item: (item.path not in slow, item.nodeid.startswith(("tests/stats", "tests/studies"))))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
+    """Extend `--dist loadfile` to give all SLURM tests to one worker.
+
+    They mostly wait, so the cores would idle if several workers ran them at once. They also share one cluster this way.
+    """
+    from xdist.scheduler import LoadFileScheduling
+
+    class Scheduling(LoadFileScheduling):
+        def _split_scope(self, nodeid: str) -> str:
+            return "slurm" if "slurm" in nodeid else super()._split_scope(nodeid)
+
+    return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Omit the durations after a failure, so that the output ends with the failure."""
+    if session.testsfailed:
+        session.config.option.durations = None
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the imported modules and the collected tests from garbage collection, which would scan them often."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")
@@ -72,6 +101,19 @@ def warm() -> Iterator[WarmStart]:
     """A fork server that starts commands without the import time."""
     with WarmStart() as warm:
         yield warm
+
+
+@pytest.fixture(scope="session")
+def warm_python(warm: WarmStart) -> Path:
+    """An executable that runs `-u -m MODULE` in the fork server."""
+    return warm.build_python()
+
+
+@pytest.fixture
+def warm_jobs(warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the local and SLURM jobs that this process submits in the fork server. They cannot be stopped by a signal."""
+    for module in ("local", "slurm.submitit_adapter"):
+        monkeypatch.setattr(f"llama_c4.launch.{module}.sys", SimpleNamespace(executable=str(warm_python)))
 
 
 @pytest.fixture(scope="session")
@@ -114,6 +156,13 @@ def _fast_tests_stay_offline(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that is not marked slow if it contacts the Hugging Face Hub from this process."""
     with nullcontext() if request.node.get_closest_marker("slow") else forbid_remote_requests():
         yield
+
+
+@pytest.fixture(autouse=True)
+def _collect_garbage() -> Iterator[None]:
+    """Free a test's reference cycles before the next test. Only young objects are scanned, which is fast."""
+    yield
+    gc.collect(1)
 
 
 @pytest.fixture(autouse=True)

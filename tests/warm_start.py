@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import shlex
 import signal
 import socket
 import subprocess
@@ -21,22 +22,54 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from tests import warm_python
+
 ROOT = Path(__file__).resolve().parents[1]
+POLL_SECONDS = 0.01
+GC_THRESHOLD = 50_000
+"""Allocations between garbage collections. At Python's default, the collector takes a quarter of the import time."""
 
 PARENT = """
-import atexit, gc, glob, json, os, pickle, signal, sys, threading, time
+import atexit, gc, glob, hashlib, json, os, pickle, signal, sys, threading, time
+gc.set_threshold(int(sys.argv[1]))
+from contextlib import suppress
 import torch._dynamo, torch._inductor.config
 import llama_c4.checkpoint.huggingface, llama_c4.checkpoint.rebuild_weights
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
-import llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
+import llama_c4.api.preparation, llama_c4.api.training, llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
 from llama_c4.checkpoint.async_writer import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_defaults
+from llama_c4.config.compose import compose_config
+from llama_c4.config.composition import hydra_compose
+from llama_c4.run.hydra.description import build_full_config, describe_job
 from llama_c4.runtime.stop_signals import StopRequest
 
-for data in "markov", "c4_files":  # cache the config defaults that nearly all tests use
-    compose_defaults(["model=tiny", f"data={data}", "runtime=cpu"])
+class SharedMerges(dict):
+    # Hydra takes half a second to merge a choice of config files, so later commands reuse merges of built-in files.
+    folder = sys.argv[2]
+
+    def locate(self, key):
+        return f"{self.folder}/{hashlib.sha256(repr(key).encode()).hexdigest()}"
+
+    def __contains__(self, key):
+        if not super().__contains__(key) and os.path.exists(self.locate(key)):
+            with open(self.locate(key), "rb") as file:
+                super().__setitem__(key, pickle.load(file))
+        return super().__contains__(key)
+
+    def __setitem__(self, key, merged):
+        super().__setitem__(key, merged)
+        if all(isinstance(part, str) for part in key):  # a user's config folder is a Path
+            with suppress(OSError):  # another command was faster
+                with open(partial := f"{self.locate(key)}.{os.getpid()}", "wb") as file:
+                    pickle.dump(merged, file)
+                os.link(partial, self.locate(key))
+
+# Build the validators and parsers, and merge the config files that nearly all tests use.
+overrides = ["model=tiny", "data=markov", "runtime=cpu", "optim.lr=1e-3", "run.output_dir=/runs/a_1", "run.name=a"]
+build_full_config(describe_job(compose_config(overrides), overrides))
+hydra_compose._merge_cache = SharedMerges(hydra_compose._merge_cache)
 
 gc.freeze()
 
@@ -122,7 +155,7 @@ class WarmStart:
         self._started: list[Started] = []
         self._reserved_ports: list[socket.socket] = []
         self._process = subprocess.Popen(
-            [sys.executable, "-c", PARENT],
+            [sys.executable, "-c", PARENT, str(GC_THRESHOLD), self._folder.name],
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), **(variables or {})},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -170,6 +203,19 @@ class WarmStart:
         """Start a module-level function that returns an exit code."""
         return self.start(["function", pickle.dumps((function, args)).hex()], cwd=cwd, environment=environment)
 
+    def build_python(self) -> Path:
+        """Create an executable that replaces the interpreter in jobs; see `tests.warm_python`."""
+        folder = Path(tempfile.mkdtemp(dir=self._folder.name))
+        python, address = folder / "python", folder / "socket"
+        paths = {"python": sys.executable, "file": warm_python.__file__, "address": address}
+        python.write_text(warm_python.SCRIPT.format(**{name: shlex.quote(str(path)) for name, path in paths.items()}))
+        python.chmod(0o755)
+        server = self.start_function(warm_python.serve, str(address), environment=os.environ)
+        while not address.exists():
+            assert server.poll() is None, server.output()
+            time.sleep(POLL_SECONDS)
+        return python
+
     def build_rank_variables(self, size: int) -> list[dict[str, str]]:
         """Build torchrun's variables for each rank, with a port that no other test can get."""
         # A bound socket that does not listen keeps the port from being assigned, but lets rank 0 listen on it.
@@ -209,7 +255,7 @@ class WarmStart:
             for rank, variables in enumerate(self.build_rank_variables(size))
         ]
         while None in (codes := [process.poll() for process in processes]) and not any(codes):
-            time.sleep(0.002)
+            time.sleep(POLL_SECONDS)
         for process in processes:
             process.send_signal(signal.SIGKILL)  # waiting for a rank that failed
         assert codes == [0] * size, "\n".join(f"rank {rank}: {p.output()[1]}" for rank, p in enumerate(processes))
@@ -232,14 +278,14 @@ class Started:
     def wait(self) -> int:
         """Return the exit code, or the negated signal number. Only the test's timeout limits the wait."""
         while (code := self.poll()) is None:
-            time.sleep(0.002)
+            time.sleep(POLL_SECONDS)
         return code
 
     def wait_until_paused(self) -> None:
         """Wait until the command pauses. Fails if it exits first."""
         while not (self._folder / "paused").exists():
             assert self.poll() is None, self.output()
-            time.sleep(0.002)
+            time.sleep(POLL_SECONDS)
 
     def resume(self) -> None:
         """End the pause."""

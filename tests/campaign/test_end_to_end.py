@@ -89,7 +89,7 @@ def kill_repeatedly(warm: WarmStart, file: Path, folder: Path, *, on: str = "deb
     while True:
         process, before = start_campaign(warm, file, folder, on=on), num_files(folder)
         while process.poll() is None and num_files(folder) < before + 20:
-            time.sleep(0.02)
+            time.sleep(0.05)
         process.send_signal(signal.SIGKILL)
         if process.wait() != -signal.SIGKILL:
             break

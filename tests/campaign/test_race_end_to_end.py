@@ -17,7 +17,7 @@ from llama_c4.launch.clusters import load_cluster
 from tests.campaign.conftest import run_through, states
 from tests.launch.slurm.cluster import TestCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
 
 
 @pytest.fixture
@@ -81,7 +81,6 @@ def test_a_killed_race_gives_the_same_decisions_locally(
 def test_a_killed_race_gives_the_same_decisions_on_slurm(
     slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     reference = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
     tree["resources"] = tree["select_resources"] = {"partition": "main", "cpus": 1}
     assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="slurm")) == decisions(

@@ -19,7 +19,7 @@ from llama_c4.results.run_summary import scan
 from tests.campaign.conftest import set_up, states
 from tests.launch.slurm.cluster import TestCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
 
 
 @pytest.fixture
@@ -43,13 +43,8 @@ def tree(real_text: list[str]) -> dict[str, Any]:
 
 
 def test_a_campaign_runs_to_its_report_despite_failed_runs(
-    slurm: TestCluster,
-    tree: dict[str, Any],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+    slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
     file.write_text(json.dumps(tree))
     command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]

@@ -11,7 +11,6 @@ from tests.launch.slurm.cluster import TestCluster
 
 
 @pytest.fixture
-def cluster(slurm: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmCluster]:
-    """A SLURM launcher that polls often and gives up quickly on jobs that leave the queue without a result."""
-    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 0.5)
+def cluster(slurm: TestCluster) -> Iterator[SlurmCluster]:
+    """A SLURM launcher that gives up quickly on jobs that leave the queue without a result."""
     yield SlurmCluster(accounting_timeout_seconds=5)

@@ -141,11 +141,11 @@ def test_job_options_need_a_launcher(outputs: Path, capsys: pytest.CaptureFixtur
 @pytest.mark.slow
 @pytest.mark.slurm
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm_jobs")
 def test_slurm_jobs_split_the_work_and_report_node_errors(
     slurm: TestCluster, outputs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(outputs.parent)  # the SLURM fixture changes the working directory
-    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     on = ["--on", "slurm", "launch.partition=main", "launch.cpus=1"]
     assert main(["analyse", "outputs/a", "--at", "5,20", *SHORT]) == 0
     assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, *on, "launch.detach=true"]) == 0

@@ -51,6 +51,7 @@ def count_attempts():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "packed", "debug", "submitit_local", "joblib hydra.launcher.n_jobs=1"])
+@pytest.mark.usefixtures("warm_jobs")
 def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, micro):
     space = ["hydra/sweeper=optuna", "hydra/sweeper/sampler=grid", "optim.lr=1e30,2e-3"]
     command = ["train", "-m", *micro, *UNSTABLE, *space, *f"hydra/launcher={launcher}".split()]
@@ -81,9 +82,9 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.slurm
+@pytest.mark.usefixtures("warm_jobs")
 def test_a_search_runs_on_a_real_slurm(slurm, micro, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 0.5)
     launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.cpus_per_task=1"]
     command = ["train", "-m", *micro, *SEARCH, *launcher, "hydra.sweeper.n_trials=2", "hydra.sweeper.n_jobs=1"]
     assert main(command) == main(command) == 0

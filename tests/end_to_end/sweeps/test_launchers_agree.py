@@ -82,6 +82,8 @@ def read_loss(folder):
 def launch(request, micro_cache, tmp_path, monkeypatch):
     """`launch(lrs, *overrides)` runs a sweep or a one-stage campaign in this process, and returns its exit code."""
     name = request.param
+    if name in ("local", "slurm"):
+        request.getfixturevalue("warm_jobs")
     if name == "slurm":
         request.getfixturevalue("slurm")
     monkeypatch.chdir(tmp_path)

@@ -49,6 +49,7 @@ def _for_clients(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Itera
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 0.5)
     monkeypatch.chdir(ROOT)
     yield cluster
     cluster.run("scancel", "--quiet", "--user=root")

@@ -12,7 +12,7 @@ from llama_c4.launch.slurm.cluster import SlurmCluster
 from tests.end_to_end.sweeps.test_shared_trunks import ANY_SOURCE, LONG, MIDDLE, SHORT, overrides, read_start
 from tests.launch.slurm.cluster import TestCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
 
 
 def test_longer_runs_wait_without_an_allocation_and_outlive_a_cancelled_shorter_run(

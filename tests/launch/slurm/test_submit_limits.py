@@ -35,6 +35,7 @@ def count_submissions(folder: Path) -> Counter[tuple[str, int]]:
     return Counter((s.stage, slot) for s in read_manifest(folder) if s.step == "submitted" for slot in s.slots)
 
 
+@pytest.mark.usefixtures("warm_jobs")
 def test_a_sweep_of_12_runs_finishes(
     five: TestCluster, real_text: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -52,6 +53,7 @@ def test_a_sweep_of_12_runs_finishes(
     assert [len((run.path / "lineage.jsonl").read_text().splitlines()) for run in scan(outputs)] == [1] * 12
 
 
+@pytest.mark.usefixtures("warm_jobs")
 def test_a_campaign_finishes(
     five: TestCluster, real_text: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
