@@ -41,7 +41,11 @@ SHORTCUTS = {
         "training.epoch_tokens=2048 evaluation.full_at_end=false evaluation.subset_blocks=8"
     ),
     r"total_tokens=131072 training.epoch_tokens=65536": f"total_tokens=16384 training.epoch_tokens=8192 {SHORT}",
-    r'^recipe="experiment=demo': f'recipe="experiment=demo {SMALL} lr_schedule.warmup_steps=1',
+    # Trials need the full validation split, so they get a small one.
+    r'total_tokens=32768 training.epoch_tokens=32768"': (
+        f"total_tokens=8192 training.epoch_tokens=8192 {SMALL} data.cache_dir=small data.train_tokens=65536 "
+        'data.shard_tokens=8192 data.validation_tokens=2048 data.tokenizer=outputs/caches/sample-4096/tokenizer.json"'
+    ),
     # This run finishes before the timeout. test_walkthrough.py tests the kill.
     r"run.name=walkthrough\b": f"run.name=walkthrough {SHORT_WALKTHROUGH}",
 }
@@ -97,6 +101,15 @@ def checkout(tmp_path: Path, demo_cache: Path) -> Path:
     return tmp_path
 
 
+@pytest.fixture(scope="module")
+def warm_bin(warm_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with a `llama-c4` for shell scripts that runs in the fork server. `make demo` uses the installed one."""
+    script = tmp_path_factory.mktemp("bin") / "llama-c4"
+    script.write_text(f'#!/bin/sh\nexec {shlex.quote(str(warm_python))} -u -m llama_c4 "$@"\n')
+    script.chmod(0o755)
+    return script.parent
+
+
 RUNNABLE = [d for d in DOCUMENTS if commands(d, "")]
 
 
@@ -104,10 +117,10 @@ RUNNABLE = [d for d in DOCUMENTS if commands(d, "")]
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("document", RUNNABLE, ids=lambda d: d.name)
 def test_commands_of_each_page_run_in_order(
-    document: Path, checkout: Path, warm: WarmStart, request: pytest.FixtureRequest
+    document: Path, checkout: Path, warm: WarmStart, warm_bin: Path, request: pytest.FixtureRequest
 ) -> None:
     environment = quiet_environment() | {
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PATH": os.pathsep.join((str(warm_bin), str(Path(sys.executable).parent), os.environ["PATH"])),
         "PYTHONPATH": str(checkout),
     }
     if reads_shared_data(document):

@@ -70,7 +70,7 @@ def test_run_interrupted_during_compilation_resumes(micro: list[str], tmp_path: 
         status = json.loads((folder / "status.json").read_text())
         assert status["state"] == "interrupted" and status["update"] == 0 and signum.name in status["message"]
         checkpoints.append(f"rescue/{max((folder / 'rescue').iterdir()).name}")
-    environment["TORCHINDUCTOR_CACHE_DIR"] = str(tmp_path / "clean")  # a killed linker leaves a truncated file
+    environment["TORCHINDUCTOR_CACHE_DIR"] = str(tmp_path / "process")  # in "group", a linker may have been killed
     result = subprocess.run(args, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     resumed_from = [json.loads(line)["resumed_from"] for line in (folder / "lineage.jsonl").read_text().splitlines()]
