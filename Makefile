@@ -28,9 +28,10 @@ $(INSTALLED): pyproject.toml constraints.txt
 	$(PIP) --no-compile -e .
 	@touch $@
 
+# Compiling skips a third of the sources, which are rarely imported, and may fail on templates that are not valid Python.
 $(SETUP): $(INSTALLED)
-	$(PIP) -e '.[dev]'
-	$(BIN)/python -m compileall -qq -j 0 .venv/lib || true  # some packages contain templates that are not valid Python
+	$(PIP) --no-compile -e '.[dev]'
+	$(BIN)/python -m compileall -qq -j 0 -x '/tests/|/transformers/models/' .venv/lib || true
 	@touch $@
 
 demo: $(INSTALLED)  ## prepare data, train, write a report and generate text; offline, in minutes on two CPU cores
@@ -58,7 +59,7 @@ test: $(SETUP)  ## run the fast tests: every package, every command, and a kill 
 
 # The tests of a file share expensive fixtures (clusters, caches, finished runs), so each file runs in one worker.
 test-slow: $(SETUP)  ## run the slow tests: end-to-end runs, torch.compile, SLURM, a browser, documented commands
-	$(PYTEST) --dist loadfile --no-loadscope-reorder -m slow
+	$(PYTEST) --dist loadfile --no-loadscope-reorder -m slow --durations=100
 
 test-all: test test-slow  ## run all tests
 
