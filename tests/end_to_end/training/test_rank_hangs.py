@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 import json
 import os
 import signal
@@ -17,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 import llama_c4
+from llama_c4.checkpoint.components import Components
 from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.commands.train import train_main
@@ -50,17 +52,15 @@ def find_watchdog() -> Watchdog:
     return next(thread for thread in threading.enumerate() if thread.name == "watchdog")._target.__self__
 
 
-def call_after_update(number: int, action: Callable[[], None]) -> None:
-    """Call the action once, between an optimizer step and its record."""
-    finish = Progress.finish
+def act_before_second_call(owner: type, name: str, action: Callable[[], None]) -> None:
+    method, calls = getattr(owner, name), itertools.count(1)
 
-    def finish_and_act(progress: Progress, update: Any) -> None:
-        finish(progress, update)
-        if progress.update == number:
-            Progress.finish = finish
+    def act_and_call(*args: Any, **kwargs: Any) -> Any:
+        if next(calls) == 2:
             action()
+        return method(*args, **kwargs)
 
-    Progress.finish = finish_and_act
+    setattr(owner, name, act_and_call)
 
 
 # --- the main thread cannot be interrupted ---
@@ -77,7 +77,7 @@ def train_until_launches_block(overrides: list[str]) -> int:
         controls.block_launches()
         torch.ones(1, device="cuda")
 
-    call_after_update(2, block)
+    act_before_second_call(Progress, "finish", block)
     return train_main(overrides)
 
 
@@ -218,47 +218,61 @@ def list_written_updates(folder: Path) -> set[int]:
     return checkpoints | {json.loads(line)["update"] for line in lines}
 
 
-def stall_nccl_and_resume(overrides: list[str], folder: Path) -> int:
-    def stall() -> None:
-        find_watchdog()._stall_limit_seconds = 2.0
-        controls.stall_nccl()
-
-    call_after_update(2, stall)
+def stall_nccl_and_resume(overrides: list[str], trigger: tuple[type, str], last_intact: int, folder: Path) -> int:
+    """Run as one rank. The collectives hang from the second call of a method on."""
+    originals = {(owner, name): getattr(owner, name) for owner, name in (trigger, (Progress, "finish"))}
+    act_before_second_call(Progress, "finish", lambda: setattr(find_watchdog(), "_stall_limit_seconds", 3.0))
+    act_before_second_call(*trigger, controls.stall_nccl)
     with pytest.raises(RankLostError, match="no rank has made progress"):
         llama_c4.train(llama_c4.compose(*overrides))
-    if os.environ["RANK"] == "0":
-        assert read_status(folder)["state"] == "failed"
-        assert max(list_written_updates(folder), default=0) <= 2
+    if is_rank_zero := os.environ["RANK"] == "0":
+        state, updates = read_status(folder)["state"], list_written_updates(folder)
     controls.get_variable("stalls_nccl").value = 0
+    for (owner, name), method in originals.items():  # an overloaded machine may time out before the trigger
+        setattr(owner, name, method)
     llama_c4.train(llama_c4.compose(*overrides))
+    assert not is_rank_zero or (state == "failed" and max(updates, default=0) <= last_intact), (state, updates)
     return 0
 
 
-@pytest.mark.parametrize(
-    "waiting",
-    [
-        ["logging.log_every=1"],
-        [CHECKPOINTS, "logging.log_every=100"],
-        ["dynamics.norms=1", "logging.log_every=100"],
-        [*PACKED, CHECKPOINTS, "logging.log_every=1"],
-    ],
-    ids=["record", "checkpoint", "dynamics", "packed"],
-)
+STALLS = {
+    "record": (["logging.log_every=1"], (Progress, "finish"), 2),
+    "checkpoint": ([CHECKPOINTS], (Progress, "finish"), 2),
+    "dynamics": (["dynamics.norms=1"], (Progress, "finish"), 2),
+    "packed record": ([*PACKED, "logging.log_every=1"], (Progress, "finish"), 1),
+    "packed checkpoint": ([*PACKED, CHECKPOINTS], (Components, "collect"), 1),
+}
+"""Where the host first waits → (overrides, trigger, the last update that needs no stuck collective)."""
+
+
 @pytest.mark.emulated_gpu
+@pytest.mark.parametrize("name", STALLS)
 def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
-    waiting: list[str], on_gpu: list[str], emulated: WarmStart, tmp_path: Path
+    name: str, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:
     """The host notices the stuck collective only when it next reads a value, which may be in announced work."""
-    folder = tmp_path / "runs" / "micro"
-    assert_success(start_on_two_ranks(emulated, stall_nccl_and_resume, [*on_gpu, *waiting], folder))
+    (overrides, *fault), folder = STALLS[name], tmp_path / "runs" / "micro"
+    overrides = [*on_gpu, "logging.log_every=100", *overrides]
+    assert_success(start_on_two_ranks(emulated, stall_nccl_and_resume, overrides, *fault, folder))
     assert read_json(folder / "result.json")["update"] == 5
 
 
-def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], update: int) -> int:
+def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], update: int, marker: Path) -> int:
+    """Run as one rank. Rank 1 fails once rank 0 has entered the update's all-reduce."""
+
+    def all_reduce(*args: Any, all_reduce: Any = dist.all_reduce, **kwargs: Any) -> Any:
+        dist.all_reduce = all_reduce
+        marker.touch()
+        return all_reduce(*args, **kwargs)
+
     def advance(progress: Progress, num_sequences: int, advance: Any = Progress.advance) -> None:
-        if os.environ["RANK"] == "1" and progress.update + 1 == update:
+        if progress.update + 1 == update:
             Progress.advance = advance
-            raise torch.OutOfMemoryError("CUDA out of memory")
+            if os.environ["RANK"] == "1":
+                while not marker.exists():
+                    time.sleep(0.01)
+                raise torch.OutOfMemoryError("CUDA out of memory")
+            dist.all_reduce = all_reduce
         advance(progress, num_sequences)
 
     Progress.advance = advance
@@ -273,7 +287,8 @@ def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], update: int) 
 def test_error_on_one_gpu_raises_on_the_other_and_the_next_run_trains(
     topology: list[str], update: int, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:
-    assert_success(start_on_two_ranks(emulated, run_out_of_memory_on_rank_one_and_resume, [*on_gpu, *topology], update))
+    arguments = [*on_gpu, *topology], update, tmp_path / "waiting"
+    assert_success(start_on_two_ranks(emulated, run_out_of_memory_on_rank_one_and_resume, *arguments))
     assert read_status(tmp_path / "runs" / "micro")["state"] == "finished"
 
 
