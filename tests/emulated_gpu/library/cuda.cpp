@@ -316,9 +316,9 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
     if (waiting == &legacy_stream) return refuse("a wait of the default stream", cudaErrorStreamCaptureImplicit);
     waiting->capture = current_capture;
   }
+  inherit_transfers(waiting, event);
   // Kernels compute when they are launched, so the host must wait in place of the default stream.
   if (waiting == &legacy_stream) deliver_transfers(event, false);
-  inherit_transfers(waiting, event);
   return cudaSuccess;
 }
 
