@@ -18,7 +18,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.emulated_gpu.machine import LIBRARY, EmulatedGpus
+from tests.emulated_gpu.machine import EmulatedGpus
 from tests.fake_runs import outputs
 from tests.hub_guard import forbid_remote_requests
 from tests.launch.slurm.fixtures import (
@@ -87,6 +87,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip tests marked `cuda` if torch sees no GPU. `emulated_gpu/test_cuda_marker.py` then runs them."""
+    import torch
+
+    if item.get_closest_marker("cuda") and not torch.cuda.is_available():
+        pytest.skip("needs a CUDA device")
+
+
 @pytest.fixture(scope="session")
 def shared() -> Path:
     """The folder of real data and tools next to the checkout. Skips the test if it is missing."""
@@ -119,8 +127,6 @@ def warm_jobs(warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="session")
 def emulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmulatedGpus]:
     """A fork server like `warm`, whose commands run on emulated GPUs. Skips the test unless they are built."""
-    if not LIBRARY.exists():
-        pytest.skip("needs the emulated GPU: make null-device")
     with EmulatedGpus(tmp_path_factory.mktemp("emulated")) as emulated:
         yield emulated
 

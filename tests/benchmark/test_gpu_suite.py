@@ -39,10 +39,11 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.cuda
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_phase_times_add_up_and_host_syncs_are_counted() -> None:
-    config = compose_config([*build_run_overrides("packed-4", is_trial=False), "runtime.compile=false"])
-    protocol = TimingProtocol(warmup=3, windows=1, updates=5, use_real_data=False, limit_seconds=120)
+    config = compose_config(
+        [*build_run_overrides("packed-4", is_trial=True), "runtime.device=cuda", "runtime.compile=false"]
+    )
+    protocol = TimingProtocol(warmup=3, windows=1, updates=5, use_real_data=False, limit_seconds=600)
     result = measure_runs({"run": MeasuredRun(config)}, protocol)["run"]
     seconds = config.training.batch_tokens / result["targets_per_second"]
     assert sum(result["part_seconds"].values()) == pytest.approx(seconds, rel=0.05)

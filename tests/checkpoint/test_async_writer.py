@@ -130,7 +130,6 @@ def test_low_memory_falls_back_to_synchronous_writes(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.cuda
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_copy_is_complete_before_the_weights_change(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     weights = run.weights.tensors["w"] = torch.full((50_000_000,), 1.0, device="cuda")

@@ -236,7 +236,6 @@ def test_oversized_index_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.cuda
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_tensors_load_on_the_cpu(tmp_path: Path) -> None:
     tensor = torch.randn(100, device="cuda")
     loaded = read_checkpoint(write(tmp_path / "s.pt", {"engine": {"w": tensor[3:50]}})).parts["engine"]["w"]

@@ -184,7 +184,6 @@ def test_rng_state_is_restored_even_if_loading_consumes_random_numbers(tmp_path:
 
 
 @pytest.mark.cuda
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_rng_state_is_restored(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     torch.rand(3, device="cuda")

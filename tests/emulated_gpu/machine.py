@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.warm_start import ROOT, Started, WarmStart
 
 DEVICE = ROOT / ".null_device"
@@ -22,8 +24,15 @@ class EmulatedGpus(WarmStart):
     other variables, and `controls` the counters and failure switches.
     """
 
-    def __init__(self, folder: Path) -> None:
-        """Start the server. `folder` receives NCCL's messages and the compile caches, which all commands share."""
+    def __init__(self, folder: Path, **variables: str) -> None:
+        """Start the server, or skip the test if the emulated GPU is not built.
+
+        Args:
+            folder: Receives NCCL's messages and the compile caches, which all commands share.
+            variables: Environment variables for the server and all commands.
+        """
+        if not LIBRARY.exists():
+            pytest.skip("needs the emulated GPU: make null-device")
         self._scratch = folder
         (folder / "nccl").mkdir()
         self._search_path = os.pathsep.join(map(str, (DEVICE, Path(__file__).with_name("startup"), ROOT)))
@@ -35,6 +44,7 @@ class EmulatedGpus(WarmStart):
             "TORCHINDUCTOR_COMPILE_THREADS": "1",
             "TRITON_CACHE_DIR": str(folder / "triton"),
             "TRITON_LIBCUDA_PATH": str(LIBRARY.parent),
+            **variables,
         }
         super().__init__(self._defaults | {"PYTHONPATH": self._search_path})
 

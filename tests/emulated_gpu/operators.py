@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch._ops import OpOverload
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from tests.emulated_gpu.controls import get_variable, load_library
 from tests.emulated_gpu.kernels import HOST_KERNELS
@@ -39,6 +38,7 @@ _installation = ExitStack()
 def start_computing() -> None:
     """Make CUDA operators and graph replays compute values. Does not initialize CUDA, so the process can still fork."""
     get_variable("computes_values").value = 1
+    torch.backends.cudnn.enabled = False  # its stubs return arbitrary workspace sizes
     _installation.enter_context(Emulation())
     _record_graphs()
 
@@ -71,6 +71,19 @@ def launch(kernel: Callable[[], Any]) -> Any:
     return _captured_kernels.append(kernel) if torch.cuda.is_current_stream_capturing() else kernel()
 
 
+def _flatten(values: Any) -> list[Any]:
+    """List the arguments or results of an operator. This and `_map` are much faster than pytrees."""
+    return [leaf for value in values for leaf in _flatten(value)] if isinstance(values, (list, tuple)) else [values]
+
+
+def _map(function: Callable[[Any], Any], values: Any) -> Any:
+    if isinstance(values, dict):
+        return {name: _map(function, value) for name, value in values.items()}
+    if isinstance(values, (list, tuple)):
+        return tuple(_map(function, value) for value in values)
+    return function(values)
+
+
 class Emulation(TorchDispatchMode):
     """The dispatch mode that computes values."""
 
@@ -85,12 +98,14 @@ class Emulation(TorchDispatchMode):
         is_traced = types or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
         if is_traced or not isinstance(operator, OpOverload) or (kind := _classify(operator)) == "no values":
             return operator(*args, **kwargs)
-        leaves = tree_leaves((args, kwargs))
+        leaves = _flatten((*args, *kwargs.values()))
         devices = [x.device for x in leaves if isinstance(x, Tensor)]
         devices += [x for x in leaves if isinstance(x, torch.device)]
         gpus = [device for device in devices if device.type == "cuda"]
         if not gpus or any(device.type == "meta" for device in devices):
             return operator(*args, **kwargs)
+        if any(isinstance(x, Tensor) and x.is_sparse for x in leaves):
+            raise NotImplementedError(f"the emulated GPU has no sparse tensors, but {operator} got one")
         if operator in INDEXING and any(index is not None and index.dtype == torch.bool for index in args[1]):
             kind, devices = "reads values", [args[0].device, *gpus]  # indices may be on the CPU
         if kind == "kernel":
@@ -120,22 +135,27 @@ def _run_twice(operator: OpOverload, args: Any, kwargs: Any, leaves: list[Any]) 
     if torch.Tag.nondeterministic_seeded in operator.tags and operator not in HOST_KERNELS:
         generator = kwargs.get("generator") or torch.cuda.default_generators[torch.cuda.current_device()]
         kernel = _seed_from(generator, kernel)
-    if torch.cuda.is_current_stream_capturing():  # a graph freezes the arguments of a kernel, such as CPU scalars
-        args, kwargs = tree_map_only(Tensor, lambda x: x.clone() if x.is_cpu and not x.dim() else x, (args, kwargs))
-    host_args, host_kwargs = tree_map(alias, (args, kwargs))
+    if torch.cuda.is_current_stream_capturing():
+        args, kwargs = _map(_freeze, (args, kwargs))
+    host_args, host_kwargs = _map(alias, (args, kwargs))
     host_kwargs.pop("pin_memory", None)
     inputs = {id(x) for x in leaves}
-    outputs = [alias(x) if isinstance(x, Tensor) and id(x) not in inputs else None for x in tree_leaves(result)]
+    outputs = [alias(x) if isinstance(x, Tensor) and id(x) not in inputs else None for x in _flatten(result)]
 
     def compute() -> Any:
         values = kernel(*host_args, **host_kwargs)
-        for output, value in zip(outputs, tree_leaves(values), strict=False):
+        for output, value in zip(outputs, _flatten(values), strict=False):
             if output is not None and value is not None:
                 output.copy_(value)
         return values
 
     values = launch(compute)
     return values if operator is aten._local_scalar_dense.default else result
+
+
+def _freeze(value: Any) -> Any:
+    """Copy a CPU scalar, because a graph stores the arguments of its kernels by value."""
+    return value.clone() if isinstance(value, Tensor) and value.is_cpu and not value.dim() else value
 
 
 def _seed_from(generator: torch.Generator, kernel: Callable[..., Any]) -> Callable[..., Any]:
@@ -152,17 +172,19 @@ def _seed_from(generator: torch.Generator, kernel: Callable[..., Any]) -> Callab
 
 def _run_on_host(operator: OpOverload, args: Any, kwargs: Any, device: torch.device) -> Any:
     torch.cuda.current_stream().synchronize()
-    host_args, host_kwargs = tree_map(alias, (args, kwargs))
+    host_args, host_kwargs = _map(alias, (args, kwargs))
     values = operator(*host_args, **host_kwargs)
     if operator is aten.index_put_.default:
         return args[0]
 
-    def move(value: Tensor) -> Tensor:
+    def move(value: Any) -> Any:
+        if not isinstance(value, Tensor):
+            return value
         output = torch.empty_like(value, device=device)
         alias(output).copy_(value)
         return output
 
-    return tree_map_only(Tensor, move, values)
+    return _map(move, values)
 
 
 def _record_graphs() -> None:

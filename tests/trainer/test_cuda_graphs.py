@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from copy import copy, deepcopy
 from functools import partial
+from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
@@ -41,7 +42,6 @@ from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed
 from tests.tiny_training import T, TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, tiny_runtime, weights
 
 PLAN = tiny_plan(total_tokens=320, epoch_tokens=104)  # 21 updates of 4 blocks, the last of each epoch shortened
-NO_CUDA = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
 
 class FakeCapture:
@@ -114,10 +114,10 @@ def batches(engine: Any, update: Update) -> Iterator[Batch]:
                 yield TinyStream().batch(start, size)
 
 
-def train(engine: Any, *, device: str = "cpu", reloaded_in: int | None = None) -> list[Any]:
-    """Train on the plan, reloading the engine's state during and after update `reloaded_in`."""
+def train(engine: Any, *, device: str = "cpu", reloaded_in: int | None = None, limit: int | None = None) -> list[Any]:
+    """Train `limit` updates of the plan, reloading the engine's state during and after update `reloaded_in`."""
     losses = []
-    for update in PLAN.remaining(Progress()):
+    for update in islice(PLAN.remaining(Progress()), limit):
         for index, batch in enumerate(batches(engine, update)):
             engine.accumulate(to_device(batch, device), update)
             if update.index == reloaded_in and index == 0:
@@ -199,12 +199,12 @@ def test_observer_sees_the_same_updates_with_and_without_graphs(optim: Any) -> N
 
 
 @pytest.mark.cuda
-@NO_CUDA
 @pytest.mark.parametrize("run", RUNS)
 def test_real_cuda_graphs_match_eager_run(run: str) -> None:
     build, engine_class = RUNS[run]
     engine, plain = build(engine_class, "cuda"), build(device="cuda")
-    pairs = zip(train(engine, device="cuda"), train(plain, device="cuda"), strict=True)
+    # Eight updates include replays before and after a shortened update.
+    pairs = zip(train(engine, device="cuda", limit=8), train(plain, device="cuda", limit=8), strict=True)
     assert all(
         actual[:2] == (pytest.approx(loss, rel=1e-5), pytest.approx(norm, rel=1e-4))
         for actual, (loss, norm, *_) in pairs

@@ -520,7 +520,6 @@ def test_blocks_cross_shard_boundaries_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.cuda
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_async_cuda_copies_outlive_their_host_buffers(cache: TokenCache) -> None:
     expected = open_stream(cache, prefetch=False).batch(0, BLOCKS)
     stream = open_group_stream(

@@ -14,6 +14,7 @@
 #include <unistd.h>
 
 #include <atomic>
+#include <chrono>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
@@ -33,7 +34,7 @@ std::atomic<long> emulated_computes_values, emulated_blocks_launches;
 namespace {
 
 struct Stream { long capture = 0; };  // id of the capture that the stream last joined
-struct Event { long capture = 0; };
+struct Event { long capture = 0; std::chrono::steady_clock::time_point time; };
 struct Block { size_t bytes; cudaMemoryType type; int device; };
 
 long setting(const char* name, long fallback) { return getenv(name) ? atol(getenv(name)) : fallback; }
@@ -264,7 +265,7 @@ cudaError_t cudaMemsetAsync(void* place, int value, size_t bytes, cudaStream_t s
 }
 cudaError_t cudaMemset(void* place, int value, size_t bytes) { return cudaMemsetAsync(place, value, bytes, nullptr); }
 
-// Streams and events. Every timing is one second, so that autotuners run each kernel only once.
+// Streams and events. Without values, every timing is one second, so that autotuners run each kernel only once.
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
   *stream = reinterpret_cast<cudaStream_t>(new Stream);
   return cudaSuccess;
@@ -289,6 +290,7 @@ cudaError_t cudaEventCreate(cudaEvent_t* event) { return cudaEventCreateWithFlag
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   emulated_contexts |= 1 << current_device;
   event_of(event)->capture = stream_of(stream)->capture;
+  event_of(event)->time = std::chrono::steady_clock::now();
   forget_transfers(event);
   inherit_transfers(event, identify(stream));
   return cudaSuccess;
@@ -304,8 +306,9 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   deliver_transfers(event, true);
   return wait("cudaEventSynchronize", is_captured(event_of(event)));
 }
-cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) {
-  *milliseconds = 1000;
+cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEvent_t end) {
+  std::chrono::duration<float, std::milli> elapsed = event_of(end)->time - event_of(start)->time;
+  *milliseconds = emulated_computes_values ? elapsed.count() : 1000;
   return cudaSuccess;
 }
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {

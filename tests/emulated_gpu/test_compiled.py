@@ -1,0 +1,57 @@
+"""Compiled bfloat16 runs, the default on GPUs, give the losses of an eager CPU run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from torch._dynamo.utils import counters
+
+from llama_c4.config.schema import RunConfig
+from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
+from tests.emulated_gpu.comparison import (
+    LLAMA,
+    TOLERANCES,
+    Gpus,
+    assert_exit,
+    measure_difference,
+    train,
+    train_on_gpus,
+)
+from tests.emulated_gpu.machine import EmulatedGpus
+
+pytestmark = pytest.mark.slow
+
+OVERRIDES = [
+    *(*LLAMA, "model.init_std=0.02", "runtime.precision=bfloat16", "runtime.loss=chunked"),
+    *("training.total_updates=6", "training.epoch_updates=6"),
+]
+
+
+@pytest.fixture(scope="module")
+def emulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmulatedGpus]:
+    """Emulated GPUs with Triton's interpreter, which must be selected before Triton is imported."""
+    with EmulatedGpus(tmp_path_factory.mktemp("interpreted"), TRITON_INTERPRET="1") as emulated:
+        yield emulated
+
+
+def train_compiled(config: RunConfig) -> int:
+    if os.environ.get("TRITON_INTERPRET") == "1":
+        from tests.emulated_gpu.interpreter import interpret_triton
+
+        interpret_triton()
+    CHUNK_ROWS["cuda"] = SOFTMAX_ROWS["cuda"] = 64  # only full chunks take the compiled softmax
+    code = train(config)
+    assert counters["stats"]["unique_graphs"] > 1
+    return code
+
+
+@pytest.mark.parametrize(("size", "has_graph"), [(2, False), (1, True)], ids=["DDP", "CUDA graph"])
+def test_losses_match_the_cpu(
+    size: int, has_graph: bool, gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path
+) -> None:
+    overrides = [*toy, *OVERRIDES, "runtime.compile=true", f"runtime.cuda_graph={has_graph}"]
+    assert_exit(train_on_gpus(gpus(size), size, overrides, function=train_compiled))
+    assert measure_difference(tmp_path / "run", reference(*OVERRIDES)) <= TOLERANCES["bfloat16"]

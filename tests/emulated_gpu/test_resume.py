@@ -1,0 +1,71 @@
+"""A run stops and resumes on GPUs, and its checkpoint moves between GPUs and the CPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from torch import nn
+
+from tests.emulated_gpu.comparison import (
+    CUSTOM,
+    LLAMA,
+    TOLERANCES,
+    Gpus,
+    assert_exit,
+    measure_difference,
+    train_on_cpu,
+    train_on_gpus,
+)
+from tests.end_to_end.runs import StopAt, records
+
+pytestmark = pytest.mark.slow
+
+STOPPED = StopAt.exit_code
+ENGINES = {
+    "sync, muon": [*LLAMA, "optim=muon"],
+    "diloco": [
+        *LLAMA,
+        "topology=diloco",
+        "topology.local_steps=2",
+        "training.micro_batch_size=2",
+        "runtime.sync_every=1",
+    ],
+    "full batch": [*LLAMA, "trainer=full_batch", "data.fixed_tokens=128", "trainer.accumulator=int64"],
+}
+
+
+class Noisy(nn.Sequential):
+    def __init__(self, vocab_size: int) -> None:
+        super().__init__(nn.Embedding(vocab_size, 8), nn.Dropout(0.5), nn.Linear(8, vocab_size))
+
+
+def count_updates(run: Path) -> int:
+    return sum(row["kind"] == "train" for row in records(run))
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_checkpoint_moves_from_the_cpu_to_two_gpus_and_back(
+    engine: str, gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path
+) -> None:
+    overrides, run = [*toy, *ENGINES[engine]], tmp_path / "run"
+    assert train_on_cpu(overrides, stops=True) == STOPPED
+    assert count_updates(run) == 1
+    assert_exit(train_on_gpus(gpus(2), 2, overrides, stops=True), STOPPED)
+    assert 1 < count_updates(run) < 4
+    assert train_on_cpu(overrides) == 0
+    assert measure_difference(run, reference(*ENGINES[engine])) <= TOLERANCES["float32"]
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_resumed_run_with_dropout_matches_the_uninterrupted_run(
+    size: int, gpus: Gpus, toy: list[str], tmp_path: Path
+) -> None:
+    """A GPU draws other random numbers than the CPU, so the reference is a GPU run."""
+    overrides = [*toy, *CUSTOM, f"model._target_={__name__}.Noisy"]
+    assert_exit(train_on_gpus(gpus(size), size, [*overrides, "run.name=uninterrupted"]))
+    assert_exit(train_on_gpus(gpus(size), size, overrides, stops=True), STOPPED)
+    assert 0 < count_updates(tmp_path / "run") < 4
+    assert_exit(train_on_gpus(gpus(size), size, overrides))
+    assert measure_difference(tmp_path / "run", tmp_path / "uninterrupted") <= TOLERANCES["float32"]

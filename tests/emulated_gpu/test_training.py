@@ -1,0 +1,105 @@
+"""Every engine and built-in optimizer gives the losses of one CPU process on one and on several GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from llama_c4.config.compose import compose_config
+from tests.data.small_corpus import tokenizer
+from tests.emulated_gpu.comparison import (
+    CUSTOM,
+    LLAMA,
+    SIZES,
+    TOLERANCES,
+    Gpus,
+    assert_exit,
+    measure_difference,
+    train_on_gpus,
+)
+from tests.end_to_end.training import test_speedrun
+
+pytestmark = pytest.mark.slow
+
+SEPARATOR = tokenizer().eos_id
+SPEEDRUN = [
+    *(*test_speedrun.SHAPE[1:], *SIZES, f"model.document_begin={SEPARATOR}", "model.segment_cap=16"),
+    *("optim=speedrun", "training.batch_tokens=32", "training.micro_batch_size=1"),
+]
+WORKERS = [*LLAMA, "training.micro_batch_size=2"]
+PACKED = [*WORKERS, "topology=packed4_awc"]
+FULL_BATCH = [*LLAMA, "trainer=full_batch", "data.fixed_tokens=128"]
+BFLOAT16 = [*LLAMA, "runtime.precision=bfloat16", "model.init_std=0.02"]
+GRAPH = ["runtime.cuda_graph=true", "training.total_updates=6", "training.epoch_updates=6"]
+
+ON_ONE_AND_TWO = {
+    "adamw": [*LLAMA, "training.micro_batch_size=3"],
+    "accum_adamw": [*LLAMA, "optim=accum_adamw", "optim.window=2"],
+    "muon": [*LLAMA, "optim=muon"],
+    "normuon": [*LLAMA, "optim=normuon"],
+    "anvil": [*LLAMA, "optim=anvil", "optim.engage_step=2"],
+    "speedrun": SPEEDRUN,
+    "sgd": [*LLAMA, "optim=sgd"],
+    "heavy_ball": [*LLAMA, "optim=heavy_ball"],
+    "nesterov": [*LLAMA, "optim=nesterov"],
+    "sign": [*LLAMA, "optim=sign"],
+    "packed awc": PACKED,
+    "packed atc, muon": [*WORKERS, "topology=packed4_atc", "optim=muon"],
+    "packed identity": [*WORKERS, "topology=packed4_identity"],
+    "diloco": [*WORKERS, "topology=diloco", "topology.local_steps=2"],
+    "full batch": [*FULL_BATCH, "trainer.accumulator=int64"],
+    "custom model": [*CUSTOM, "model._target_=tests.custom_models.Nano"],
+    "bfloat16": [*BFLOAT16, "model.num_kv_heads=1", "runtime.loss=chunked"],
+}
+ON_ONE = {
+    "modern recipe": [
+        *LLAMA,
+        "recipe=modern",
+        "model.qk_norm=true",
+        f"model.document_end={SEPARATOR}",
+        "runtime.recompute=true",
+    ],
+    "graph": [*LLAMA, *GRAPH],
+    "graph, muon": [*LLAMA, *GRAPH, "optim=muon"],
+    "graph, packed": [*PACKED, *GRAPH, "training.total_updates=8", "training.epoch_updates=8"],
+    "graph, full batch": [*FULL_BATCH, *GRAPH],
+}
+ON_FOUR = {"packed awc": PACKED}
+CASES = [
+    pytest.param(overrides, size, id=f"{name}-{size}")
+    for cases, sizes in ((ON_ONE_AND_TWO, [1, 2]), (ON_ONE, [1]), (ON_FOUR, [4]))
+    for name, overrides in cases.items()
+    for size in sizes
+]
+
+
+@pytest.mark.parametrize(("overrides", "size"), CASES)
+def test_losses_match_the_cpu(
+    overrides: list[str], size: int, gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path
+) -> None:
+    assert_exit(train_on_gpus(gpus(size), size, [*toy, *overrides]))
+    tolerance = TOLERANCES[compose_config([*toy, *overrides]).runtime.precision]
+    assert measure_difference(tmp_path / "run", reference(*overrides)) <= tolerance
+
+
+# SOAP's first eigenbases come from singular matrices, so rounding errors change them, on a CPU too.
+@pytest.mark.parametrize(
+    ("optim", "package", "size", "tolerance"),
+    [("schedule_free", "schedulefree", 2, TOLERANCES["float32"]), ("soap", "heavyball", 1, 5e-3)],
+)
+def test_losses_of_library_optimizers_match_the_cpu(
+    optim: str,
+    package: str,
+    size: int,
+    tolerance: float,
+    gpus: Gpus,
+    toy: list[str],
+    reference: Callable[..., Path],
+    tmp_path: Path,
+) -> None:
+    pytest.importorskip(package)
+    overrides = [*LLAMA, f"optim={optim}"]
+    assert_exit(train_on_gpus(gpus(size), size, [*toy, *overrides]))
+    assert measure_difference(tmp_path / "run", reference(*overrides)) <= tolerance
