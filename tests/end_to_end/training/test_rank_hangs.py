@@ -10,6 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from llama_c4.runtime import distributed, supervisor, watchdog
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed import init_distributed
 from llama_c4.runtime.watchdog import Watchdog
+from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
 from tests.emulated_gpu import controls
 from tests.end_to_end.training.test_rank_coordination import assert_success, start_on_two_ranks
@@ -52,11 +54,11 @@ def find_watchdog() -> Watchdog:
     return next(thread for thread in threading.enumerate() if thread.name == "watchdog")._target.__self__
 
 
-def act_before_second_call(owner: type, name: str, action: Callable[[], None]) -> None:
+def act_before_call(owner: Any, name: str, action: Callable[[], None], number: int = 2) -> None:
     method, calls = getattr(owner, name), itertools.count(1)
 
     def act_and_call(*args: Any, **kwargs: Any) -> Any:
-        if next(calls) == 2:
+        if next(calls) == number:
             action()
         return method(*args, **kwargs)
 
@@ -77,7 +79,7 @@ def train_until_launches_block(overrides: list[str]) -> int:
         controls.block_launches()
         torch.ones(1, device="cuda")
 
-    act_before_second_call(Progress, "finish", block)
+    act_before_call(Progress, "finish", block)
     return train_main(overrides)
 
 
@@ -221,8 +223,8 @@ def list_written_updates(folder: Path) -> set[int]:
 def stall_nccl_and_resume(overrides: list[str], trigger: tuple[type, str], last_intact: int, folder: Path) -> int:
     """Run as one rank. The collectives hang from the second call of a method on."""
     originals = {(owner, name): getattr(owner, name) for owner, name in (trigger, (Progress, "finish"))}
-    act_before_second_call(Progress, "finish", lambda: setattr(find_watchdog(), "_stall_limit_seconds", 3.0))
-    act_before_second_call(*trigger, controls.stall_nccl)
+    act_before_call(Progress, "finish", lambda: setattr(find_watchdog(), "_stall_limit_seconds", 3.0))
+    act_before_call(*trigger, controls.stall_nccl)
     with pytest.raises(RankLostError, match="no rank has made progress"):
         llama_c4.train(llama_c4.compose(*overrides))
     if is_rank_zero := os.environ["RANK"] == "0":
@@ -257,37 +259,32 @@ def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
     assert read_json(folder / "result.json")["update"] == 5
 
 
-def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], update: int, marker: Path) -> int:
-    """Run as one rank. Rank 1 fails once rank 0 has entered the update's all-reduce."""
+def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], trigger: tuple[type, str], marker: Path) -> int:
+    """Run as one rank. Rank 1 fails before the first call of a method, once rank 0 has entered its next all-reduce."""
 
-    def all_reduce(*args: Any, all_reduce: Any = dist.all_reduce, **kwargs: Any) -> Any:
-        dist.all_reduce = all_reduce
-        marker.touch()
-        return all_reduce(*args, **kwargs)
+    def fail() -> None:
+        while not marker.exists():
+            time.sleep(0.01)
+        raise torch.OutOfMemoryError("CUDA out of memory")
 
-    def advance(progress: Progress, num_sequences: int, advance: Any = Progress.advance) -> None:
-        if progress.update + 1 == update:
-            Progress.advance = advance
-            if os.environ["RANK"] == "1":
-                while not marker.exists():
-                    time.sleep(0.01)
-                raise torch.OutOfMemoryError("CUDA out of memory")
-            dist.all_reduce = all_reduce
-        advance(progress, num_sequences)
-
-    Progress.advance = advance
+    watch = partial(act_before_call, dist, "all_reduce", marker.touch, 1)
+    act_before_call(*trigger, fail if os.environ["RANK"] == "1" else watch, 1)
     with pytest.raises(TrainingError, match="cuda:1 is out of memory"):
         llama_c4.train(llama_c4.compose(*overrides))
     llama_c4.train(llama_c4.compose(*overrides))
     return 0
 
 
-@pytest.mark.parametrize(("topology", "update"), [([], 1), (PACKED, 3)], ids=["first update", "packed"])
+@pytest.mark.parametrize(
+    ("topology", "trigger"),
+    [([], (SyncEngine, "accumulate")), (PACKED, (Progress, "finish"))],
+    ids=["first collective", "packed"],
+)
 @pytest.mark.emulated_gpu
 def test_error_on_one_gpu_raises_on_the_other_and_the_next_run_trains(
-    topology: list[str], update: int, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
+    topology: list[str], trigger: tuple[type, str], on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:
-    arguments = [*on_gpu, *topology], update, tmp_path / "waiting"
+    arguments = [*on_gpu, *topology], trigger, tmp_path / "waiting"
     assert_success(start_on_two_ranks(emulated, run_out_of_memory_on_rank_one_and_resume, *arguments))
     assert read_status(tmp_path / "runs" / "micro")["state"] == "finished"
 
