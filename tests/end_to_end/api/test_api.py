@@ -37,7 +37,8 @@ NAMES = [
 
 
 def test_public_names_exist_and_are_imported_lazily() -> None:
-    code = "import sys, llama_c4; print(*{name.split('.')[0] for name in sys.modules} - sys.stdlib_module_names)"
+    code = "import sys; known = {*sys.modules, *sys.stdlib_module_names}; import llama_c4; "
+    code += "print(*{name.split('.')[0] for name in sys.modules} - known)"
     process = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
     assert {name for name in process.stdout.split() if not name.startswith("_")} == {"llama_c4"}, process.stderr
     assert llama_c4.__all__ == NAMES and set(NAMES) < set(dir(llama_c4))
