@@ -6,6 +6,7 @@ torch's NCCL timeout and `faulthandler` need no GIL, but they follow the clock, 
 
 from __future__ import annotations
 
+import ctypes
 import os
 import select
 import signal
@@ -15,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 
 _TICK_SECONDS = 0.25
+_INIT_SIGNAL = signal.SIGVTALRM
+"""Ends process 1, such as a container's command, which gets only the signals that it handles, and so no SIGKILL."""
 
 
 class Supervisor:
@@ -22,6 +25,9 @@ class Supervisor:
 
     def __init__(self, message: str) -> None:
         """Start the supervisor. It prints the message before it kills this process."""
+        if os.getpid() == 1:  # a handler in C, because a Python handler would need the GIL
+            libc = ctypes.CDLL(None)
+            libc.signal(int(_INIT_SIGNAL), libc._exit)
         command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), message]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0)
         assert self._process.stdin is not None
@@ -50,7 +56,7 @@ def _supervise(pid: int, message: str) -> None:
             with suppress(OSError):
                 if select.select([], [2], [], _TICK_SECONDS)[1]:  # a full pipe must not prevent the kill
                     os.write(2, f"{message}\n".encode())
-            os.kill(pid, signal.SIGKILL)
+            os.kill(pid, _INIT_SIGNAL if pid == 1 else signal.SIGKILL)
             return
         if select.select([0], [], [], _TICK_SECONDS)[0]:
             if not (lines := os.read(0, 1 << 16).split()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,10 +24,11 @@ HOLD_THE_GIL = "supervisor.renew({}); ctypes.PyDLL(None).pause()"
 SUSPEND = "supervisor.renew(2); os.kill(os.getpid(), signal.SIGSTOP); supervisor.close()"
 
 
-def start(code: str) -> tuple[subprocess.Popen[str], int]:
+def start(code: str, *launcher: str) -> tuple[subprocess.Popen[str], int]:
     """Return a supervised process that runs the code once its input closes, and its supervisor's id."""
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    process = subprocess.Popen([sys.executable, "-S", "-c", PROGRAM + code, supervisor.__file__], text=True, **pipes)
+    command = [*launcher, sys.executable, "-S", "-c", PROGRAM + code, supervisor.__file__]
+    process = subprocess.Popen(command, text=True, **pipes)
     return process, int(process.stdout.readline())
 
 
@@ -46,3 +48,11 @@ def test_blocked_process_is_killed_and_suspended_processes_survive() -> None:
 def test_supervisor_exits_with_its_process() -> None:
     process, _ = start("supervisor.renew(3600); os._exit(3)")
     assert process.communicate()[1] == "" and process.returncode == 3  # waits for the stderr that both share
+
+
+def test_first_process_of_a_container_is_ended() -> None:
+    launcher = ["unshare", "--pid", "--fork", "--mount-proc"]
+    if not shutil.which("unshare") or subprocess.run([*launcher, "true"], capture_output=True).returncode:
+        pytest.skip("needs the permission to create a PID namespace")
+    process, _ = start(HOLD_THE_GIL.format(0.5), *launcher)
+    assert process.communicate()[1] == "killed by the supervisor\n" and process.returncode == signal.SIGVTALRM
