@@ -71,7 +71,7 @@ class Ranks:
         self._functions: dict[str, Callable[..., Any]] = {}
         self._watchdog: Watchdog | None = None
         self._control_group: Any = None
-        self._gpu: torch.device | None = None
+        self._stream: torch.cuda.Stream | None = None  # set once NCCL is in use
         self._cleanup = ExitStack()
 
     @property
@@ -86,19 +86,23 @@ class Ranks:
 
         torch would create it in the first collective. Nothing can interrupt that wait if another rank fails first.
         """
-        if self._watchdog is not None and self._gpu is None and device.type == "cuda":
-            self._gpu, self._watchdog.wait_for_device = device, self._wait_for_gpu
-            self.all_reduce([torch.zeros(1, device=device)])
-
-    def _wait_for_gpu(self) -> None:
-        # Unlike a device synchronization, an event does not invalidate another thread's CUDA graph capture.
-        torch.cuda.default_stream(self._gpu).record_event().synchronize()
+        if self._watchdog is not None and self._stream is None and device.type == "cuda":
+            stream = self._stream = torch.cuda.current_stream(device)
+            # A device synchronization would invalidate the CUDA graph that torch.compile may be capturing.
+            self._watchdog.wait_for_device = lambda: stream.record_event().synchronize()
+            with self.translate_errors():
+                dist.all_reduce(count := torch.tensor([1], device=device))
+                if count.item() != self.size:  # after an error inside a batch of messages, NCCL only queues its calls
+                    raise RankError(
+                        "NCCL's collectives have no effect in this process, probably because of an earlier error. "
+                        "Start the same command again."
+                    )
 
     def all_reduce(self, tensors: Sequence[Tensor]) -> None:
         """Sum each tensor across ranks, in place, with one all-reduce per dtype."""
         if self.size == 1:
             return
-        with self._waiting(), torch.no_grad():
+        with self.translate_errors(), torch.no_grad():
             for dtype in dict.fromkeys(t.dtype for t in tensors):
                 bucket = [t for t in tensors if t.dtype == dtype]
                 flat = torch.cat([t.reshape(-1) for t in bucket])
@@ -120,7 +124,7 @@ class Ranks:
     def _max(self, *numbers: int) -> Sequence[int]:
         if self.size == 1:
             return numbers
-        with self._waiting():
+        with self.translate_errors():
             maxima = torch.tensor(numbers, dtype=torch.int64, device="cpu")
             dist.all_reduce(maxima, dist.ReduceOp.MAX, group=self._control_group)
         return maxima.tolist()
@@ -129,7 +133,7 @@ class Ranks:
         """Return every rank's small picklable value on every rank."""
         values = [value] * self.size
         if self.size > 1:
-            with self._waiting():
+            with self.translate_errors():
                 dist.all_gather_object(values, value, group=self._control_group)
         return values
 
@@ -137,7 +141,7 @@ class Ranks:
         """Broadcast a small picklable value from rank 0 and return it on every rank."""
         values = [value]
         if self.size > 1:
-            with self._waiting():
+            with self.translate_errors():
                 dist.broadcast_object_list(values, src=0, group=self._control_group)
         return values[0]
 
@@ -161,7 +165,7 @@ class Ranks:
         # A tensor with one element counts as contiguous with any stride, but only stride 1 can be viewed as bytes.
         flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
         for start in range(0, len(flat), BROADCAST_CHUNK_BYTES):
-            with self._waiting():
+            with self.translate_errors():
                 dist.broadcast(flat[start : start + BROADCAST_CHUNK_BYTES], src=0, group=self._control_group)
 
     def count_collectives(self) -> int:
@@ -267,25 +271,14 @@ class Ranks:
 
     def raise_if_failed(self) -> None:
         """Raise the run's failure if NCCL may have been aborted. If not, all values read so far are intact."""
-        if self._gpu is not None and self._watchdog is not None and (failure := self._watchdog.poll()) is not None:
+        if self._stream is not None and self._watchdog is not None and (failure := self._watchdog.poll()) is not None:
             raise self._adopt(failure) from None
 
     def synchronize(self) -> None:
         """Wait for the GPU collectives issued so far, and raise the run's failure if they may have been aborted."""
-        if self._gpu is not None:
-            self._wait_for_gpu()
+        if self._stream is not None:
+            self._stream.synchronize()
             self.raise_if_failed()
-
-    @contextmanager
-    def _waiting(self) -> Iterator[None]:
-        """Run a blocking collective, which does not count as announced work."""
-        assert self._watchdog is not None
-        with self.translate_errors():
-            self._watchdog.is_waiting = True
-            try:
-                yield
-            finally:
-                self._watchdog.is_waiting = False
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -336,10 +329,10 @@ class Ranks:
         groups: list[Any] = []
         lock = threading.Lock()
 
-        def interrupt(leaving_seconds: float) -> None:
+        def interrupt(failed_seconds: float) -> None:
             with lock:
                 # The caller's own group is spared if possible, because an interrupted group cannot be used again.
-                while len(groups) > (0 if is_own_group or leaving_seconds > GRACE_SECONDS / 2 else 1):
+                while len(groups) > (0 if is_own_group or failed_seconds > GRACE_SECONDS / 2 else 1):
                     _interrupt_group(groups.pop())
 
         def close() -> None:
@@ -348,6 +341,9 @@ class Ranks:
             watchdog.leave()
             if failure is not None:
                 interrupt(0.0)  # destroying a group would wait for its pending collectives
+                if self._stream is not None:  # if a spared group has left the GPU stuck, the watchdog now aborts it
+                    with suppress(RuntimeError):
+                        torch.cuda.synchronize(self._stream.device)
             if is_own_group and dist.is_initialized():
                 # gloo never completes a send that finds its connection just closed, and the group's destructor would
                 # wait for it, at any later time. So leak the group, unless all ranks have ended at the same collective.
@@ -358,7 +354,7 @@ class Ranks:
                 dist.destroy_process_group(self._control_group)
             with lock:
                 groups.clear()
-            self._watchdog = self._control_group = self._gpu = None
+            self._watchdog = self._control_group = self._stream = None
             self._functions.clear()
             watchdog.close()
             if failure is None:

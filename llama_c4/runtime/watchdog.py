@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,6 +42,7 @@ GRACE_SECONDS = 30.0
 """The time that a rank gets to leave a failed run. Its last sixth is reserved for a forced exit."""
 RESUME_HINT = "Run the same command to resume from the latest checkpoint, with any number of processes."
 _MAX_MESSAGE_LENGTH = 10_000
+_COLLECTIVES_MODULE = "torch.distributed.distributed_c10d"
 _KINDS = (
     errors.DivergedError,
     errors.ConfigError,
@@ -79,6 +80,15 @@ def send_message(connection: socket.socket, **message: Any) -> None:
         connection.sendall(json.dumps(message).encode() + b"\n")
 
 
+def wait_for_all(works: Iterable[Any]) -> None:
+    """Wait for asynchronous collectives, in a function that the watchdog recognizes as waiting.
+
+    Polling would not work: gloo marks a point-to-point message as completed only in `wait`.
+    """
+    for work in works:
+        work.wait()
+
+
 @dataclass
 class _Peer:
     rank: int
@@ -96,10 +106,9 @@ class Watchdog:
     Attributes:
         progress: A counter that the rank increments whenever it advances.
         long_work: The number of announced tasks that the rank is in; see `is_busy`.
-        is_waiting: True while the rank waits for other ranks.
         failure: The first failure that this rank has learned of.
         has_lost_rank_zero: True if rank 0 has exited or is frozen, and so cannot report the failure.
-        interrupt: Makes blocked collectives raise. Called repeatedly after a failure, with the used grace period.
+        interrupt: Makes blocked collectives raise. Called after a failure, repeatedly, with the seconds since then.
         wait_for_device: Returns once the GPU has finished the work that is queued at the time of the call.
         before_exit: Records the error if the process has to be ended, because its main thread remains blocked.
     """
@@ -113,7 +122,7 @@ class Watchdog:
             connections: Rank → connection: to all other ranks on rank 0, and to rank 0 elsewhere.
             hosts: Each rank's host name.
         """
-        self.progress, self.long_work, self.is_waiting, self.has_lost_rank_zero = 0, 0, False, False
+        self.progress, self.long_work, self.has_lost_rank_zero = 0, 0, False
         self.failure: Failure | None = None
         self.interrupt: Callable[[float], None] = lambda seconds: None
         self.wait_for_device: Callable[[], None] = lambda: None
@@ -124,7 +133,7 @@ class Watchdog:
         self._watched_thread, self._is_signalled = threading.get_ident(), False
         self._stall_limit_seconds = max(timeout_seconds, MIN_STALL_SECONDS)
         self._stalled_seconds, self._last_progress = 0.0, 0  # of all ranks together
-        self._blocked_seconds, self._last_own_progress = 0.0, 0  # since this rank or its device last advanced
+        self._blocked_seconds, self._last_own_progress = 0.0, 0  # since this rank was last seen to advance
         self._overtime_seconds = self._leaving_seconds = 0.0  # since the failure, in and outside announced work
         self._calls: dict[str, threading.Thread] = {}
         self._supervisor = Supervisor(
@@ -144,11 +153,11 @@ class Watchdog:
 
     @property
     def is_busy(self) -> bool:
-        """True during announced work, unless the rank waits for others or for a GPU that no longer advances.
+        """True during announced work, unless the rank has long been blocked in a collective or by its GPU.
 
-        Any busy rank suspends the progress check, and a busy rank gets more time to leave a failed run.
+        Any busy rank suspends the progress check.
         """
-        return self.long_work > 0 and not self.is_waiting and self._blocked_seconds < self._stall_limit_seconds
+        return self.long_work > 0 and self._blocked_seconds < self._stall_limit_seconds
 
     def fail(self, failure: Failure) -> None:
         """End the run on all ranks, unless it has already failed."""
@@ -225,12 +234,13 @@ class Watchdog:
 
     def _count_overtime(self) -> float:
         """Return the seconds that a failed rank may still spend on announced work, such as finishing a checkpoint."""
-        return max(0.0, self._timeout_seconds - self._overtime_seconds) if self.is_busy else 0.0
+        is_working = self.is_busy and not self._is_in_collective()
+        return max(0.0, self._timeout_seconds - self._overtime_seconds) if is_working else 0.0
 
     def _enforce_exit(self, failure: Failure) -> None:
         # An NCCL abort can corrupt what the other ranks receive, so rank 0, which writes, must know of it first.
         if self._rank == 0 or self._peers[0].has_failed or self._peers[0].has_left.is_set():
-            self._call_in_background(self.interrupt, self._leaving_seconds)
+            self._call_in_background(self.interrupt, self._leaving_seconds + self._overtime_seconds)
         remaining_seconds = GRACE_SECONDS - self._leaving_seconds + self._count_overtime()
         self._supervisor.renew(max(remaining_seconds, GRACE_SECONDS / 6))
         if remaining_seconds <= GRACE_SECONDS / 6:
@@ -243,22 +253,32 @@ class Watchdog:
             self._calls[name] = threading.Thread(target=function, args=args, name=name, daemon=True)
             self._calls[name].start()
 
-    def _check_device(self) -> None:
-        with suppress(RuntimeError):  # the main thread gets the same CUDA error
-            self.wait_for_device()
-            self._blocked_seconds = 0.0
+    def _check_advancing(self) -> None:
+        """Reset the blocked time, unless the rank is in a collective or its GPU does not finish the queued work."""
+        if not self._is_in_collective():
+            with suppress(RuntimeError):  # the main thread gets the same CUDA error
+                self.wait_for_device()  # NCCL calls return at once, so a stuck collective blocks only the GPU at first
+                self._blocked_seconds = 0.0
+
+    def _is_in_collective(self) -> bool:
+        """Check whether the rank is inside a call to torch.distributed, also one that the user's code has made."""
+        frame = sys._current_frames().get(self._watched_thread)
+        while frame is not None:
+            if frame.f_globals.get("__name__") == _COLLECTIVES_MODULE or frame.f_code is wait_for_all.__code__:
+                return True
+            frame = frame.f_back
+        return False
 
     def _read(self, peer: _Peer) -> bool:
-        """Handle a peer's messages, and return whether its connection is still open."""
+        """Handle all of a peer's messages, and return whether its connection is still open."""
         with self._lock:
+            is_open = False
             try:
-                data = peer.connection.recv(1 << 16)
-            except BlockingIOError:
-                return True
-            except OSError:
-                data = b""
-            *lines, peer.unread = (peer.unread + data).split(b"\n")
-            peer.silent_seconds = 0.0
+                while data := peer.connection.recv(1 << 16):
+                    peer.unread, peer.silent_seconds = peer.unread + data, 0.0
+            except OSError as error:
+                is_open = isinstance(error, BlockingIOError)
+            *lines, peer.unread = peer.unread.split(b"\n")
             for message in map(json.loads, lines):
                 if "failure" in message:
                     peer.has_failed = True
@@ -268,9 +288,9 @@ class Watchdog:
                 else:
                     peer.heartbeat = message
                     self._is_signalled |= message["is_signalled"]
-            if not data and not peer.has_left.is_set():
+            if not is_open and not peer.has_left.is_set():
                 self._lose(peer, errors.RankLostError, "has exited or is unreachable")
-            return bool(data)
+            return is_open
 
     def _lose(self, peer: _Peer, kind: type[Exception], reason: str) -> None:
         self.has_lost_rank_zero |= peer.rank == 0
@@ -281,9 +301,8 @@ class Watchdog:
     def _beat(self, interval: float) -> None:
         self._blocked_seconds = self._blocked_seconds + interval if self.progress == self._last_own_progress else 0.0
         self._last_own_progress = self.progress
-        # NCCL calls return at once, so a stuck collective may block the host only later, during announced work.
         if self.long_work and self._blocked_seconds >= self._stall_limit_seconds / 4:
-            self._call_in_background(self._check_device)
+            self._call_in_background(self._check_advancing)
         # Read in this order, because announced work counts as progress before it ends.
         heartbeat = {"is_busy": self.is_busy, "progress": self.progress, "location": self._locate()}
         self._send(**heartbeat, is_signalled=self._is_signalled)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from llama_c4.config.workers import select_rank_workers
 from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.watchdog import wait_for_all
 from llama_c4.topology.rounds import Mean, NoMixing, Round
 from llama_c4.topology.routes import plan_routes
 
@@ -64,7 +65,7 @@ class Exchange:
             self._ranks.connect_device(rows.device)  # NCCL requires all ranks to take part in a group's first call
             # Receives come first: gloo sends data only once the receiver has announced its buffer, and an
             # announcement that is queued behind this rank's own data would make the two directions take turns.
-            requests = _start(
+            requests = self._start(
                 [dist.P2POp(dist.irecv, row, source) for row, source in zip(received, routes.sources, strict=True)]
                 + [dist.P2POp(dist.isend, rows[row], destination) for row, destination in routes.sends]
             )
@@ -74,7 +75,7 @@ class Exchange:
         """Wait for the posted receives and sends, and return the `round` and `received` arguments of `mix_`."""
         transfer, self._transfer = self._transfer, None
         assert transfer is not None
-        _wait(transfer.requests)
+        wait_for_all(transfer.requests)
         if isinstance(transfer.local_round, Mean) and transfer.received is not None:
             transfer.received.div_(self._num_workers)
         return transfer.local_round, transfer.received
@@ -88,13 +89,13 @@ class Exchange:
         self._ranks.connect_device(rows.device)
         if not self._ranks.is_rank_zero:
             for row in rows.split(1):
-                _wait(_start([dist.P2POp(dist.isend, row.contiguous(), 0)]))
+                wait_for_all(self._start([dist.P2POp(dist.isend, row.contiguous(), 0)]))
             return None
         gathered = torch.empty(self._num_workers, *rows.shape[1:], dtype=rows.dtype, device="cpu")
         gathered[: len(rows)] = rows
         row = rows.new_empty(1, *rows.shape[1:])
         for worker in range(len(rows), self._num_workers):
-            _wait(_start([dist.P2POp(dist.irecv, row, worker // len(rows))]))
+            wait_for_all(self._start([dist.P2POp(dist.irecv, row, worker // len(rows))]))
             gathered[worker : worker + 1] = row
         return gathered
 
@@ -106,12 +107,7 @@ class Exchange:
         dist.broadcast(row, src=owner)
         return row
 
-
-def _start(operations: list[dist.P2POp]) -> Sequence[dist.Work]:
-    return dist.batch_isend_irecv(operations) if operations else ()
-
-
-def _wait(requests: Sequence[dist.Work]) -> None:
-    """Wait for each request. Polling would not work: gloo marks a message as completed only in `wait`."""
-    for request in requests:
-        request.wait()
+    def _start(self, operations: list[dist.P2POp]) -> Sequence[dist.Work]:
+        # After an abort, torch would raise inside the batch and leave NCCL unusable for the process's later runs.
+        self._ranks.report_progress()
+        return dist.batch_isend_irecv(operations) if operations else ()

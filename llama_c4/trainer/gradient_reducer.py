@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.distributed import Ranks
 from llama_c4.runtime.torch_internals import SkipIfMissing
+from llama_c4.runtime.watchdog import wait_for_all
 
 
 class GradientReducer:
@@ -89,8 +90,7 @@ class GradientReducer:
         state.works, state.stop_waiting, state.accumulated = [], None, set()
         assert stop_waiting is not None
         with self._ranks.translate_errors():
-            for work in works:
-                work.wait()
+            wait_for_all(works)
         stop_waiting()
         has_gradient = (id(p) in used if id(p) in state.views else p.grad is not None for p in parameters)
         totals = torch.tensor([num_targets, *has_gradient], device="cpu")

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -25,12 +26,13 @@ from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import RankError, RankLostError, TrainingError
 from llama_c4.runtime import distributed, supervisor, watchdog
-from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed import init_distributed
 from llama_c4.runtime.watchdog import Watchdog
+from llama_c4.topology.exchange import Exchange
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
 from tests.emulated_gpu import controls
+from tests.end_to_end.runs import records
 from tests.end_to_end.training.test_rank_coordination import assert_success, start_on_two_ranks
 from tests.warm_start import WarmStart
 
@@ -41,7 +43,7 @@ SHORT += ["logging.progress=off", "evaluation.samples=0", "evaluation.full_at_en
 """Five updates of one micro-step."""
 ON_GPU = ["runtime.device=cuda", "runtime.precision=float32", "runtime.compile=false"]
 PACKED = ["topology=packed4_awc", "training.micro_batch_size=2", "runtime.sync_every=1"]
-SUSPENDED_SECONDS = 7.0
+SUSPENDED_SECONDS = 11.0
 CHECKPOINTS = "training.rescue.every_minutes=0"
 
 
@@ -101,7 +103,8 @@ def shorten_grace_period_after_leaving() -> None:
 def diverge_with_an_abort_that_blocks(overrides: list[str]) -> int:
     controls.block_aborts()
     shorten_grace_period_after_leaving()
-    return train_main([*overrides, "optim.lr=1e30"])
+    train_main([*overrides, "optim.lr=1e30"])
+    return 0  # reached only if the abort has returned
 
 
 @pytest.mark.emulated_gpu
@@ -146,19 +149,40 @@ def test_dropping_a_failed_group_does_not_wait_for_its_operations(warm: WarmStar
     assert_success(start_on_two_ranks(warm, fail_with_an_operation_that_never_completes, tmp_path / "dropped"))
 
 
-def wait_in_announced_work_for_a_stuck_rank() -> int:
+WAITS = {
+    "agreement": lambda ranks: ranks.agree(),
+    "user's collective": lambda ranks: dist.barrier(),
+    "message": lambda ranks: Exchange(ranks, 2).gather(torch.zeros(1, 4)),
+}
+
+
+def wait_in_announced_work_for_a_stuck_rank(name: str) -> int:
     with pytest.raises(RankLostError, match="no rank has made progress"), init_distributed() as ranks:
+        ranks.agree()
         if ranks.is_rank_zero:
             ranks._watchdog._stall_limit_seconds = 1.0
         else:
             ranks._watchdog.wait_for_failure(3600)
-        with ranks.long_work():
-            ranks.agree()
+        with ranks.translate_errors(), ranks.long_work():
+            WAITS[name](ranks)
     return 0
 
 
-def test_waiting_for_a_stuck_rank_is_not_announced_work(warm: WarmStart) -> None:
-    assert_success(start_on_two_ranks(warm, wait_in_announced_work_for_a_stuck_rank))
+@pytest.mark.parametrize("name", WAITS)
+def test_waiting_for_a_stuck_rank_is_not_announced_work(name: str, warm: WarmStart) -> None:
+    assert_success(start_on_two_ranks(warm, wait_in_announced_work_for_a_stuck_rank, name))
+
+
+def test_failure_is_found_after_a_backlog_of_heartbeats() -> None:
+    """A rank 0 that was frozen must know of an abort before it stores anything."""
+    connection, peer = socket.socketpair()
+    dog = Watchdog(0, {1: connection}, ["a", "b"], 600.0)
+    dog.close()  # its thread must not read first
+    with connection, peer:
+        heartbeat = {"is_busy": False, "progress": 0, "location": "x" * 1000, "is_signalled": False}
+        peer.sendall(80 * (json.dumps(heartbeat).encode() + b"\n"))
+        watchdog.send_message(peer, failure=("RankError", "aborted"))
+        assert dog.poll() == ("RankError", "aborted")
 
 
 def finish_announced_work_after_a_failure(marker: Path) -> int:
@@ -203,8 +227,9 @@ def suspend_for_longer_than_the_timeout() -> int:
 def test_suspended_job_continues(warm: WarmStart) -> None:
     ranks = start_on_two_ranks(warm, suspend_for_longer_than_the_timeout)
     while not all(supervisor._is_suspended(process.pid) for process in ranks):
+        assert all(process.poll() is None for process in ranks), [process.output() for process in ranks]
         time.sleep(0.01)
-    time.sleep(SUSPENDED_SECONDS)  # the elapsed time is the fault
+    time.sleep(SUSPENDED_SECONDS)  # the suspension under test
     for process in ranks:
         process.send_signal(signal.SIGCONT)
     assert_success(ranks)
@@ -220,17 +245,28 @@ def list_written_updates(folder: Path) -> set[int]:
     return checkpoints | {json.loads(line)["update"] for line in lines}
 
 
+def assert_same_losses_as_on_a_cpu(overrides: list[str], runs: Path) -> None:
+    assert train_main([*overrides, "runtime.device=cpu", "run.name=cpu"]) == 0
+    actual, expected = ([row["loss"] for row in records(runs / name) if "loss" in row] for name in ("micro", "cpu"))
+    assert expected and actual == pytest.approx(expected, rel=1e-6)
+
+
 def stall_nccl_and_resume(overrides: list[str], trigger: tuple[type, str], last_intact: int, folder: Path) -> int:
     """Run as one rank. The collectives hang from the second call of a method on."""
+
+    def lower_limit() -> None:
+        find_watchdog()._stall_limit_seconds = 3.0
+
     originals = {(owner, name): getattr(owner, name) for owner, name in (trigger, (Progress, "finish"))}
-    act_before_call(Progress, "finish", lambda: setattr(find_watchdog(), "_stall_limit_seconds", 3.0))
     act_before_call(*trigger, controls.stall_nccl)
+    # Only rank 0 saves, so the other rank may never reach the trigger.
+    act_before_call(*(trigger if os.environ["RANK"] == "0" else (Progress, "finish")), lower_limit)
     with pytest.raises(RankLostError, match="no rank has made progress"):
         llama_c4.train(llama_c4.compose(*overrides))
     if is_rank_zero := os.environ["RANK"] == "0":
         state, updates = read_status(folder)["state"], list_written_updates(folder)
     controls.get_variable("stalls_nccl").value = 0
-    for (owner, name), method in originals.items():  # an overloaded machine may time out before the trigger
+    for (owner, name), method in originals.items():
         setattr(owner, name, method)
     llama_c4.train(llama_c4.compose(*overrides))
     assert not is_rank_zero or (state == "failed" and max(updates, default=0) <= last_intact), (state, updates)
@@ -253,10 +289,10 @@ def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
     name: str, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:
     """The host notices the stuck collective only when it next reads a value, which may be in announced work."""
-    (overrides, *fault), folder = STALLS[name], tmp_path / "runs" / "micro"
+    (overrides, *stall), folder = STALLS[name], tmp_path / "runs" / "micro"
     overrides = [*on_gpu, "logging.log_every=100", *overrides]
-    assert_success(start_on_two_ranks(emulated, stall_nccl_and_resume, overrides, *fault, folder))
-    assert read_json(folder / "result.json")["update"] == 5
+    assert_success(start_on_two_ranks(emulated, stall_nccl_and_resume, overrides, *stall, folder))
+    assert_same_losses_as_on_a_cpu(overrides, folder.parent)
 
 
 def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], trigger: tuple[type, str], marker: Path) -> int:
@@ -286,7 +322,46 @@ def test_error_on_one_gpu_raises_on_the_other_and_the_next_run_trains(
 ) -> None:
     arguments = [*on_gpu, *topology], trigger, tmp_path / "waiting"
     assert_success(start_on_two_ranks(emulated, run_out_of_memory_on_rank_one_and_resume, *arguments))
-    assert read_status(tmp_path / "runs" / "micro")["state"] == "finished"
+    assert_same_losses_as_on_a_cpu([*on_gpu, *topology], tmp_path / "runs")
+
+
+def fail_with_a_collective_of_the_script_in_flight(group_file: Path, marker: Path) -> int:
+    """Run as one rank of a script that has its own NCCL group. Rank 1 fails instead of joining an all-reduce."""
+    torch.cuda.set_device(rank := int(os.environ["RANK"]))
+    dist.init_process_group("nccl", init_method=f"file://{group_file}", rank=rank, world_size=2)
+    distributed.GRACE_SECONDS = 2.0  # the group is interrupted after half of it
+    with pytest.raises((ValueError, RankError)), init_distributed() as ranks:
+        ranks.connect_device(torch.device("cuda", rank))
+        controls.stall_nccl()
+        while rank == 1 and not marker.exists():
+            time.sleep(0.01)
+        if rank == 1:
+            raise ValueError
+        dist.all_reduce(torch.zeros(1, device="cuda"), async_op=True)
+        marker.touch()
+        ranks.agree()
+    torch.cuda.synchronize()
+    return 0
+
+
+@pytest.mark.emulated_gpu
+def test_failure_leaves_no_stuck_collective_in_the_group_of_a_script(emulated: WarmStart, tmp_path: Path) -> None:
+    arguments = tmp_path / "group", tmp_path / "queued"
+    assert_success(start_on_two_ranks(emulated, fail_with_a_collective_of_the_script_in_flight, *arguments))
+
+
+def connect_inside_an_open_nccl_group() -> int:
+    """Run as one rank. torch leaves NCCL in this state if `batch_isend_irecv` raises."""
+    torch.cuda.set_device(device := torch.device("cuda", int(os.environ["RANK"])))
+    with pytest.raises(RankError, match="collectives have no effect"), init_distributed() as ranks:
+        dist.group.WORLD._get_backend(device)._group_start()
+        ranks.connect_device(device)
+    return 0
+
+
+@pytest.mark.emulated_gpu
+def test_run_does_not_start_if_nccl_only_queues_its_calls(emulated: WarmStart) -> None:
+    assert_success(start_on_two_ranks(emulated, connect_inside_an_open_nccl_group))
 
 
 def train_deterministically(overrides: list[str]) -> int:
