@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The SLURM tests need root and the null-device tests a 2 GB download, so both skip here. `.ci/run` runs them.
+        # The SLURM tests need root and the emulated GPU a 2 GB download, so both skip here. `.ci/run` runs them.
         target: [lint, test, test-slow]
     steps:
       - uses: actions/checkout@v4
