@@ -102,8 +102,8 @@ class CustomModel(LanguageModel):
         state.clear()
         for name, value in state_dict.items():
             state[name] = _deserialize(value, self.device)
-            if name.endswith(EXTRA_STATE) and isinstance(state[name], Tensor) and isinstance(current.get(name), Tensor):
-                state[name] = state[name].to(current[name].device)  # a bare tensor is stored without its device
+            if name.endswith(EXTRA_STATE) and isinstance(state[name], Tensor):  # stored without its device
+                state[name] = state[name].to(getattr(current.get(name), "device", self.device))
         return self.module.load_state_dict(state, *args, **kwargs)
 
 

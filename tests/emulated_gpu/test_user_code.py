@@ -65,15 +65,19 @@ def test_extra_state_of_rank_zero_arrives_on_each_ranks_own_gpu(
     assert read_losses(tmp_path / "gpu") == pytest.approx(read_losses(tmp_path / "cpu"), rel=1e-6)
 
 
-def reload_bare_extra_state() -> str:
+def reload_bare_extra_state() -> list[str]:
     config: Any = llama_c4.compose(*CUSTOM, "+model.is_bare=true").model
     model = build_custom_model(config, seed=0, device=torch.device("cuda"), dtype=torch.float32)
-    model.load_state_dict({name: tensor.cpu() for name, tensor in model.state_dict().items()})  # as from a checkpoint
-    return str(model.module.mean.device)
+    state, devices = {name: tensor.cpu() for name, tensor in model.state_dict().items()}, []  # as from a checkpoint
+    for initial_value in (model.module.mean, None):
+        model.module.mean = initial_value
+        model.load_state_dict(state)
+        devices.append(str(model.module.mean.device))
+    return devices
 
 
 def test_a_bare_tensor_of_extra_state_returns_to_the_gpu(emulated: EmulatedGpus) -> None:
-    assert emulated.call(reload_bare_extra_state) == "cuda:0"
+    assert emulated.call(reload_bare_extra_state) == ["cuda:0", "cuda:0"]
 
 
 def test_tasks_with_one_visible_gpu_each_get_one_warning(
