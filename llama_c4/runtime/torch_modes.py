@@ -89,13 +89,14 @@ def full_precision(device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def default_torch_modes() -> Iterator[None]:
-    """Run the block with gradients on, autocast off and float32 as default dtype, whatever the caller has set."""
+    """Run the block with gradients on, autocast off, and float32 and the CPU as defaults, whatever is set outside."""
     dtype = torch.get_default_dtype()
     with (
         torch.inference_mode(False),
         torch.enable_grad(),
         torch.autocast("cpu", enabled=False),
         torch.autocast("cuda", enabled=False) if torch.is_autocast_enabled("cuda") else nullcontext(),
+        torch.device("cpu") if torch.get_default_device().type != "cpu" else nullcontext(),  # it slows every operator
     ):
         # autocast caches cast weights until its outermost context ends, even a disabled one. Hide the enclosing
         # contexts, or every forward pass would use the weights of the first.

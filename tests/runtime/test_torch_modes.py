@@ -81,6 +81,13 @@ def test_autocast_sees_updated_weights_in_the_default_modes(callers_autocast: bo
     assert [apply_weight(3), apply_weight(4)] == [3, 4]
 
 
+def test_default_modes_create_tensors_on_the_cpu() -> None:
+    with torch.device("meta"):
+        with default_torch_modes():
+            assert torch.zeros(1).is_cpu
+        assert torch.zeros(1).is_meta
+
+
 @pytest.mark.parametrize("hidden_name", [None, "_buffers", "_non_persistent_buffers_set"])
 def test_only_persistent_buffers_are_restored(hidden_name: str | None) -> None:
     module: Any = nn.Module()
