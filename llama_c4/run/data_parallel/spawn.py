@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from llama_c4.config.compose import parse_config, to_yaml
@@ -61,7 +62,7 @@ def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[Callable[[], 
                 )
         for process in processes:
             _send_run(process, config, folder)
-        with override_environment(rank_zero_env):
+        with override_environment(rank_zero_env), _forward_suspension(processes):
             yield check_alive
     except BaseException:  # the run has failed, so do not wait for a clean exit
         for process in processes:
@@ -69,6 +70,23 @@ def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[Callable[[], 
         raise
     finally:
         _shut_down(processes, 0.0 if last_failure.is_shared else GRACE_SECONDS)
+
+
+@contextmanager
+def _forward_suspension(processes: Sequence[subprocess.Popen[str]]) -> Iterator[None]:
+    """Make Ctrl-Z suspend the spawned ranks too. They would otherwise report rank 0 as frozen."""
+
+    def suspend(*_: object) -> None:
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        for process in processes:
+            process.send_signal(signal.SIGCONT)
+
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTSTP) == signal.SIG_DFL:
+            stack.callback(signal.signal, signal.SIGTSTP, signal.signal(signal.SIGTSTP, suspend))
+        yield
 
 
 def receive_run() -> tuple[RunConfig, Path, HydraJob | None]:

@@ -21,6 +21,7 @@ from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.run.data_parallel import spawn
 from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.supervisor import _is_suspended
 from llama_c4.trainer import optimizer_step
 from tests.end_to_end.conftest import ROOT, Command, Start, quiet_environment, text_overrides
 from tests.end_to_end.runs import final_parts, records
@@ -118,6 +119,20 @@ def find_child_rank(process: Started) -> int:
         assert process.poll() is None, process.output()
         time.sleep(0.01)
     return pids[0]
+
+
+def test_ctrl_z_suspends_all_ranks(micro: list[str], single: Path, tmp_path: Path, start: Start) -> None:
+    folder = tmp_path / "runs" / "micro"
+    process = start(*micro, "runtime.processes=2", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
+    other = find_child_rank(process)
+    process.wait_until_paused()
+    process.send_signal(signal.SIGTSTP)
+    while not (_is_suspended(process.pid) and _is_suspended(other)):
+        time.sleep(0.01)
+    process.send_signal(signal.SIGCONT)
+    process.resume()
+    assert process.wait() == 0, process.output()
+    assert_same_numbers(folder, single)
 
 
 @pytest.mark.parametrize("victim", ["rank 1", "rank 0"])
