@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import ctypes
 import io
+import math
 import pickle
 import re
 import threading
@@ -29,11 +30,14 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError, DivergedError, RankError, TrainingError, UserError
 from llama_c4.config.world import build_owner_variables, has_own_threads, read_rank_info
+from llama_c4.log import get_logger
 from llama_c4.runtime.rendezvous import Meeting, build_gloo_variables, meet
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop, Stopped
 from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.runtime.torchrun_env import last_failure, override_environment
 from llama_c4.runtime.watchdog import GRACE_SECONDS, LONG_TIMEOUT_SECONDS, RESUME_HINT, Failure, Watchdog
+
+logger = get_logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,6 +47,10 @@ _CAUSE_SECONDS = 5.0
 """The time to wait for the watchdog to learn why a connection has closed."""
 _BACKEND_ERROR = re.compile(r"gloo|nccl|pair closure|connection (closed|reset)", re.IGNORECASE)
 _INTERFACE_HINT = "On every node, set GLOO_SOCKET_IFNAME to a network interface that the other nodes can reach."
+_ABORTED_WARNING = (
+    "the failed run has left your process group unusable. Before you communicate or train again, call "
+    "torch.distributed.destroy_process_group() and init_process_group() on every rank."
+)
 _UNUSED_TAG = 2**31 - 1
 
 
@@ -327,7 +335,7 @@ class Ranks:
         watchdog = self._watchdog = Watchdog(self.rank, meeting.connections, meeting.hosts, timeout_seconds)
         is_own_group, timeout = not dist.is_initialized(), timedelta(seconds=2 * LONG_TIMEOUT_SECONDS)
         groups: list[Any] = []
-        lock = threading.Lock()
+        lock, initial_count = threading.Lock(), 0 if is_own_group else self.count_collectives()
 
         def interrupt(failed_seconds: float) -> None:
             with lock:
@@ -335,20 +343,29 @@ class Ranks:
                 while len(groups) > (0 if is_own_group or failed_seconds > GRACE_SECONDS / 2 else 1):
                     _interrupt_group(groups.pop())
 
+        def count_unless_interrupted(failure: Failure) -> int | None:
+            if self._stream is not None:  # if the GPU is stuck, this waits until the watchdog interrupts the group
+                with suppress(RuntimeError):
+                    torch.cuda.synchronize(self._stream.device)
+            if not groups:
+                return None
+            return 0 if failure.kind == DivergedError.__name__ else self.count_collectives() - initial_count
+
         def close() -> None:
             # The watchdog stops last, because aborting or destroying a group can hang too.
             failure = watchdog.failure
-            watchdog.leave()
+            # In the caller's group, a collective that only some ranks have started would be matched with a later one.
+            is_intact = watchdog.leave(None if failure is None or is_own_group else count_unless_interrupted(failure))
             if failure is not None:
-                interrupt(0.0)  # destroying a group would wait for its pending collectives
-                if self._stream is not None:  # if a spared group has left the GPU stuck, the watchdog now aborts it
-                    with suppress(RuntimeError):
-                        torch.cuda.synchronize(self._stream.device)
-            if is_own_group and dist.is_initialized():
+                interrupt(0.0 if is_intact else math.inf)  # destroying a group would wait for its pending collectives
+            if failure is not None and not groups and dist.is_initialized():
+                if not is_own_group:
+                    logger.warning(_ABORTED_WARNING)
                 # gloo never completes a send that finds its connection just closed, and the group's destructor would
                 # wait for it, at any later time. So leak the group, unless all ranks have ended at the same collective.
-                if failure is not None and failure.kind != DivergedError.__name__:
+                if failure.kind != DivergedError.__name__:
                     ctypes.pythonapi.Py_IncRef(ctypes.py_object(dist.group.WORLD))
+            if is_own_group and dist.is_initialized():
                 dist.destroy_process_group()
             elif self._control_group is not None:
                 dist.destroy_process_group(self._control_group)

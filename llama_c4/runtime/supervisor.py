@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _TICK_SECONDS = 0.25
+_MESSAGE_VARIABLE = "LLAMA_C4_SUPERVISOR_MESSAGE"
 _INIT_SIGNAL = signal.SIGVTALRM
 """Ends process 1, such as a container's command, which gets only the signals that it handles, and so no SIGKILL."""
 
@@ -28,8 +29,11 @@ class Supervisor:
         if os.getpid() == 1:  # a handler in C, because a Python handler would need the GIL
             libc = ctypes.CDLL(None)
             libc.signal(int(_INIT_SIGNAL), libc._exit)
-        command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), message]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0)
+        command = [sys.executable, "-I", "-S", __file__, str(os.getpid())]
+        environment = os.environ | {_MESSAGE_VARIABLE: message}  # as an argument, it would look like an error in `ps`
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0, env=environment
+        )
         assert self._process.stdin is not None
         self._pipe = self._process.stdin
         os.set_blocking(self._pipe.fileno(), False)
@@ -74,4 +78,4 @@ def _is_suspended(pid: int) -> bool:
 
 
 if __name__ == "__main__":
-    _supervise(int(sys.argv[1]), sys.argv[2])
+    _supervise(int(sys.argv[1]), os.environ[_MESSAGE_VARIABLE])

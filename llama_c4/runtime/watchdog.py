@@ -97,6 +97,7 @@ class _Peer:
     silent_seconds: float = 0.0
     heartbeat: dict[str, Any] = field(default_factory=dict)
     has_failed: bool = False
+    final_count: int | None = None
     has_left: threading.Event = field(default_factory=threading.Event)
 
 
@@ -179,11 +180,22 @@ class Watchdog:
             self._read(peer)
         return self.failure
 
-    def leave(self) -> None:
-        """Notify the other ranks that this rank is done. After a failure, first let rank 0 record it."""
-        if self.failure is not None and self._rank > 0 and not self.has_lost_rank_zero:
-            self._peers[0].has_left.wait(GRACE_SECONDS / 2)
-        self._send(leaves=True)
+    def leave(self, count: int | None = None) -> bool:
+        """Notify the other ranks that this rank is done. After a failure, wait until rank 0 has recorded it.
+
+        Returns:
+            True if the run has failed and all ranks have passed the same count, which is not None.
+        """
+        if self._rank > 0:
+            self._send(leaves=count)
+        if self.failure is not None and (self._rank > 0 or count is not None):
+            deadline = time.monotonic() + 2 * GRACE_SECONDS / 3 - self._leaving_seconds
+            for peer in self._peers:
+                peer.has_left.wait(deadline - time.monotonic())
+        is_equal = count is not None and all(peer.final_count == count for peer in self._peers)
+        if self._rank == 0:
+            self._send(leaves=count if is_equal else None)
+        return is_equal
 
     def close(self) -> None:
         """Stop the thread and the supervisor, but keep the connections open."""
@@ -284,6 +296,7 @@ class Watchdog:
                     peer.has_failed = True
                     self.fail(Failure(*message["failure"]))
                 elif "leaves" in message:
+                    peer.final_count = message["leaves"]
                     peer.has_left.set()
                 else:
                     peer.heartbeat = message

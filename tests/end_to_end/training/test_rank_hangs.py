@@ -93,9 +93,10 @@ def test_ranks_that_block_with_the_gil_are_killed(on_gpu: list[str], emulated: W
 
 
 def shorten_grace_period_after_leaving() -> None:
-    def leave(dog: Watchdog, leave: Any = Watchdog.leave) -> None:
-        leave(dog)
+    def leave(dog: Watchdog, count: int | None, leave: Any = Watchdog.leave) -> bool:
+        is_equal = leave(dog, count)
         watchdog.GRACE_SECONDS, dog._stall_limit_seconds = 3.0, 1.0
+        return is_equal
 
     Watchdog.leave = leave
 
@@ -347,7 +348,38 @@ def fail_with_a_collective_of_the_script_in_flight(group_file: Path, marker: Pat
 @pytest.mark.emulated_gpu
 def test_failure_leaves_no_stuck_collective_in_the_group_of_a_script(emulated: WarmStart, tmp_path: Path) -> None:
     arguments = tmp_path / "group", tmp_path / "queued"
-    assert_success(start_on_two_ranks(emulated, fail_with_a_collective_of_the_script_in_flight, *arguments))
+    ranks = start_on_two_ranks(emulated, fail_with_a_collective_of_the_script_in_flight, *arguments)
+    assert_success(ranks)
+    assert all("left your process group unusable" in process.output()[1] for process in ranks)
+
+
+def fail_in_the_group_of_the_script(is_matched: bool, folder: Path) -> int:
+    """Run as one rank. Rank 1 fails after an all-reduce, or instead of joining it."""
+    rank, marker = int(os.environ["RANK"]), folder / "started"
+    dist.init_process_group("gloo", init_method=f"file://{folder}/first", rank=rank, world_size=2)
+    watchdog.GRACE_SECONDS = distributed.GRACE_SECONDS = 3600.0
+    with pytest.raises((ValueError, RankError)), init_distributed() as ranks:
+        if rank == 0 or is_matched:
+            dist.all_reduce(torch.zeros(5), async_op=not is_matched)
+        if rank == 0:
+            marker.touch()
+            ranks.agree()
+        while not marker.exists():
+            time.sleep(0.01)
+        raise ValueError
+    if not is_matched:
+        dist.destroy_process_group()
+        dist.init_process_group("gloo", init_method=f"file://{folder}/second", rank=rank, world_size=2)
+    dist.all_reduce(count := torch.ones(1))
+    dist.barrier()
+    return int(count != 2)
+
+
+@pytest.mark.parametrize("is_matched", [True, False])
+def test_group_of_a_script_stays_usable_or_all_ranks_warn(is_matched: bool, warm: WarmStart, tmp_path: Path) -> None:
+    ranks = start_on_two_ranks(warm, fail_in_the_group_of_the_script, is_matched, tmp_path)
+    assert_success(ranks)
+    assert ["left your process group unusable" in process.output()[1] for process in ranks] == [not is_matched] * 2
 
 
 def connect_inside_an_open_nccl_group() -> int:
