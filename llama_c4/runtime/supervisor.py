@@ -7,6 +7,7 @@ torch's NCCL timeout and `faulthandler` need no GIL, but they follow the clock, 
 from __future__ import annotations
 
 import ctypes
+import io
 import os
 import select
 import signal
@@ -16,7 +17,6 @@ from contextlib import suppress
 from pathlib import Path
 
 _TICK_SECONDS = 0.25
-_MESSAGE_VARIABLE = "LLAMA_C4_SUPERVISOR_MESSAGE"
 _INIT_SIGNAL = signal.SIGVTALRM
 """Ends process 1, such as a container's command, which gets only the signals that it handles, and so no SIGKILL."""
 
@@ -25,17 +25,15 @@ class Supervisor:
     """The handle of the supervisor process, in the process that it supervises."""
 
     def __init__(self, message: str) -> None:
-        """Start the supervisor. It prints the message before it kills this process."""
+        """Start the supervisor. It prints the message, a single line, before it kills this process."""
         if os.getpid() == 1:  # a handler in C, because a Python handler would need the GIL
             libc = ctypes.CDLL(None)
             libc.signal(int(_INIT_SIGNAL), libc._exit)
         command = [sys.executable, "-I", "-S", __file__, str(os.getpid())]
-        environment = os.environ | {_MESSAGE_VARIABLE: message}  # as an argument, it would look like an error in `ps`
-        self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0, env=environment
-        )
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0)
         assert self._process.stdin is not None
         self._pipe = self._process.stdin
+        self._pipe.write(f"{message}\n".encode())  # as an argument, it would look like an error in `ps`
         os.set_blocking(self._pipe.fileno(), False)
 
     def renew(self, seconds: float) -> None:
@@ -50,16 +48,16 @@ class Supervisor:
         self._pipe.close()
 
 
-def _supervise(pid: int, message: str) -> None:
+def _supervise(pid: int) -> None:
     # Launchers send these to every process of a job, and the rank may hang while it handles them.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    remaining_seconds = float("inf")
+    message, remaining_seconds = io.FileIO(0, closefd=False).readline(), float("inf")
     while os.getppid() == pid:
         if remaining_seconds <= 0:
             with suppress(OSError):
                 if select.select([], [2], [], _TICK_SECONDS)[1]:  # a full pipe must not prevent the kill
-                    os.write(2, f"{message}\n".encode())
+                    os.write(2, message)
             os.kill(pid, _INIT_SIGNAL if pid == 1 else signal.SIGKILL)
             return
         if select.select([0], [], [], _TICK_SECONDS)[0]:
@@ -78,4 +76,4 @@ def _is_suspended(pid: int) -> bool:
 
 
 if __name__ == "__main__":
-    _supervise(int(sys.argv[1]), os.environ[_MESSAGE_VARIABLE])
+    _supervise(int(sys.argv[1]))
