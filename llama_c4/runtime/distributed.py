@@ -344,6 +344,7 @@ class Ranks:
                     _interrupt_group(groups.pop())
 
         def count_unless_interrupted(failure: Failure) -> int | None:
+            """Count this run's collectives in the caller's group. All ranks detect a divergence after the same one."""
             if self._stream is not None:  # if the GPU is stuck, this waits until the watchdog interrupts the group
                 with suppress(RuntimeError):
                     torch.cuda.synchronize(self._stream.device)

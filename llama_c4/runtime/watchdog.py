@@ -183,8 +183,11 @@ class Watchdog:
     def leave(self, count: int | None = None) -> bool:
         """Notify the other ranks that this rank is done. After a failure, wait until rank 0 has recorded it.
 
+        Args:
+            count: After a failure, the number of collectives that this rank has started in the caller's process group.
+                None if that group is not used again.
         Returns:
-            True if the run has failed and all ranks have passed the same count, which is not None.
+            True if all ranks have passed the same number, so that no collective is left unmatched.
         """
         if self._rank > 0:
             self._send(leaves=count)
