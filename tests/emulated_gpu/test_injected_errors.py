@@ -17,13 +17,7 @@ pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
 
 def train_without_the_gossip_wait(config: RunConfig) -> int:
-    wait = exchange.Exchange.wait
-
-    def skip_requests(self: exchange.Exchange) -> object:
-        with patch.object(exchange, "_wait"):
-            return wait(self)
-
-    with patch.object(exchange.Exchange, "wait", skip_requests):
+    with patch.object(exchange, "wait_for_all", lambda requests: None):
         return train(config)
 
 
