@@ -3,19 +3,23 @@
 The names in `__all__` are the stable Python API (docs/python.md). Each is imported lazily, on first use.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from llama_c4._moved import MovedModuleFinder
+
 if TYPE_CHECKING:
+    from llama_c4.analysis.tasks.entry import load_harness_model
     from llama_c4.api.config import compose
-    from llama_c4.api.preparation import prepare
-    from llama_c4.api.training import train
+    from llama_c4.api.training import prepare, train
     from llama_c4.config.errors import TrainingError, UserError
-    from llama_c4.run.inference import load
+    from llama_c4.run.loading.inference import load
     from llama_c4.studies.recipes import recipes
     from llama_c4.studies.trials.trial import trial
-    from llama_c4.tasks.entry import load_harness_model
     from llama_c4.trainer.callback import Callback, TrainingContext
+
+sys.meta_path.insert(0, MovedModuleFinder)
 
 __version__ = "0.9.0"
 __all__ = [
@@ -38,9 +42,9 @@ _MODULE_BY_EXPORT = {
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
     "compose": "llama_c4.api.config",
-    "load": "llama_c4.run.inference",
-    "load_harness_model": "llama_c4.tasks.entry",
-    "prepare": "llama_c4.api.preparation",
+    "load": "llama_c4.run.loading.inference",
+    "load_harness_model": "llama_c4.analysis.tasks.entry",
+    "prepare": "llama_c4.api.training",
     "recipes": "llama_c4.studies.recipes",
     "train": "llama_c4.api.training",
     "trial": "llama_c4.studies.trials.trial",

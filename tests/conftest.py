@@ -27,7 +27,7 @@ from tests.launch.slurm.fixtures import (
     slurm_daemons_without_accounts,
     slurm_without_accounts,
 )
-from tests.metrics.wandb.server import WandbServer
+from tests.storage.metrics.wandb.server import WandbServer
 from tests.warm_start import GC_THRESHOLD, WarmStart
 
 __all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts"]  # fixtures
@@ -58,7 +58,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Under xdist, schedule short files last, so that the workers finish at about the same time."""
     if hasattr(config, "workerinput"):
         slow = {item.path for item in items if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: (item.path not in slow, item.nodeid.startswith(("tests/stats", "tests/studies"))))
+        items.sort(key=lambda item: (item.path not in slow, item.nodeid.startswith("tests/studies")))
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -134,8 +134,8 @@ def emulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmulatedGpus]
 @pytest.fixture(scope="session")
 def micro_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The token cache of the micro run, prepared once per session."""
-    from llama_c4.api.preparation import run_preparation
     from llama_c4.config.compose import compose_config
+    from llama_c4.run.preparation import run_preparation
     from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 
     path = tmp_path_factory.mktemp("caches") / "markov"

@@ -14,9 +14,9 @@ from llama_c4.model.arena import Arena
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
-from llama_c4.topology.graphs import build_topology
-from llama_c4.topology.outer_step import MixingSchedule
-from llama_c4.trainer.packed import PackedEngine
+from llama_c4.trainer.decentralized.graphs import build_topology
+from llama_c4.trainer.decentralized.outer_step import MixingSchedule
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.training_plan import Update
 from tests.tiny_llama import llama_config
 from tests.tiny_training import T, TinyStream, adamw, tiny_runtime

@@ -8,7 +8,7 @@ import torch
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
 from llama_c4.model.ops.cross_entropy import LossImpl
-from llama_c4.model.speedrun import Speedrun, build_speedrun
+from llama_c4.model.speedrun.model import Speedrun, build_speedrun
 
 BEGIN = 63
 

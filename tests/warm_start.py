@@ -34,10 +34,10 @@ import atexit, gc, glob, hashlib, json, os, pickle, signal, sys, threading, time
 gc.set_threshold(int(sys.argv[1]))
 from contextlib import suppress
 import torch._dynamo, torch._inductor.config
-import llama_c4.checkpoint.huggingface, llama_c4.checkpoint.rebuild_weights
+import llama_c4.storage.checkpoint.huggingface, llama_c4.storage.checkpoint.rebuild_weights
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
-import llama_c4.api.preparation, llama_c4.api.training, llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
-from llama_c4.checkpoint.async_writer import AsyncWriter
+import llama_c4.run.preparation, llama_c4.api.training, llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
+from llama_c4.storage.checkpoint.async_writer import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config
@@ -96,7 +96,7 @@ def pause_at(pattern, marker):
     StopRequest.requested, AsyncWriter.start = property(requested), write_and_wait
 
 def call_function(call_file, result_file):
-    from llama_c4.runtime.distributed import init_distributed
+    from llama_c4.runtime.distributed.ranks import init_distributed
 
     with open(call_file, "rb") as file:
         function, args = pickle.load(file)

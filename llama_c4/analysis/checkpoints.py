@@ -11,15 +11,15 @@ import torch
 from torch import Tensor
 
 from llama_c4.analysis.settings import UpdateSelection
-from llama_c4.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
-from llama_c4.checkpoint.format import CorruptCheckpointError, read_index, verify_checkpoint
-from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_folder, list_checkpoints
-from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TopologyConfig
 from llama_c4.config.workers import check_model_selection
-from llama_c4.run.pretrained import has_only_weights
+from llama_c4.run.loading.pretrained import has_only_weights
+from llama_c4.storage.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
+from llama_c4.storage.checkpoint.format import CorruptCheckpointError, read_index, verify_checkpoint
+from llama_c4.storage.checkpoint.header import Position
+from llama_c4.storage.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_folder, list_checkpoints
+from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
 
 STANDALONE_RESULTS = Path("outputs", "analyses")
 """Holds the results for weights without a checkpoint, whose own folder may be an export or the Hub cache."""

@@ -45,8 +45,8 @@ from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.dynamics.recording.second_order import summarize_density, summarize_extremes, summarize_relative
-from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
+from llama_c4.storage.metrics.records import from_strict, to_strict
 
 NORM_TOLERANCE = 1e-2
 """The search for the generalized sharpness stops when a step's relative improvement falls below this value."""

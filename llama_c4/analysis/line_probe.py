@@ -19,8 +19,8 @@ from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.context import build_parameter_blocks
 from llama_c4.dynamics.recording.first_order import summarize_line
 from llama_c4.dynamics.recording.progress import MeasurementProgress
-from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
+from llama_c4.storage.metrics.records import from_strict, to_strict
 
 WHOLE_STEP = "whole"
 """Name of the work unit (`Part`) that updates all layers together."""

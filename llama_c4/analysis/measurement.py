@@ -15,8 +15,8 @@ from typing import Any, Protocol
 import numpy as np
 
 from llama_c4.analysis.partial_results import Part, try_lock_folder
-from llama_c4.metrics.records import to_strict
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, write_json
+from llama_c4.storage.metrics.records import to_strict
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from llama_c4.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.config.errors import CheckpointError
 from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 
 PROGRESS_FILE = "progress.json"
 SEARCH_FILE = "search.pt"

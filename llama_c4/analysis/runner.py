@@ -24,9 +24,6 @@ from llama_c4.analysis.measurement import Study, run_study
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
 from llama_c4.analysis.stability_threshold import Threshold, build_threshold
-from llama_c4.checkpoint.paths import find_run_folder
-from llama_c4.checkpoint.rebuild_weights import read_next_update
-from llama_c4.checkpoint.weights import StoredWeights, Weights, load_optimizer, load_weights
 from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
@@ -41,12 +38,15 @@ from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import build_run_model
 from llama_c4.run.estimate import build_run_plan
-from llama_c4.run.inference import LoadedRun, read_model
-from llama_c4.run.pretrained import DEFAULT_SEQUENCE_LENGTH, has_only_weights
-from llama_c4.run.stored_model import resolve_stored_model
+from llama_c4.run.loading.inference import LoadedRun, read_model
+from llama_c4.run.loading.pretrained import DEFAULT_SEQUENCE_LENGTH, has_only_weights
+from llama_c4.run.loading.stored_model import resolve_stored_model
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
+from llama_c4.storage.checkpoint.paths import find_run_folder
+from llama_c4.storage.checkpoint.rebuild_weights import read_next_update
+from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_optimizer, load_weights
 
 logger = get_logger(__name__)
 

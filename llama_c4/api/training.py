@@ -1,4 +1,4 @@
-"""Train one run, run a sweep, or resume a run.
+"""The Python API: compose a config, prepare its data, and train one run or a sweep. The command line calls it too.
 
 `llama_c4.run` and `llama_c4.launch` are imported inside the functions, after validation, so that a config error is
 reported without waiting for NumPy, tokenizers and torch.
@@ -12,7 +12,6 @@ from pathlib import Path
 from omegaconf import DictConfig
 
 from llama_c4.api.config import to_run_config
-from llama_c4.checkpoint.paths import find_run_folder
 from llama_c4.config.compose import check_single_run, compose_config, load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, StoppedError
 from llama_c4.config.identity import run_folder
@@ -20,10 +19,27 @@ from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import check_first_job
+from llama_c4.runtime.distributed.torchrun_env import read_rank_info, report_errors_on_rank_zero, share_startup_errors
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import, preload_dynamo
-from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero, share_startup_errors
+from llama_c4.storage.checkpoint.paths import find_run_folder
+
+
+@restore_process_state()
+def prepare(config: RunConfig | DictConfig) -> Path:
+    """Build a run's token cache, or check the existing cache, and return its folder.
+
+    All ranks of a distributed script may call it: one rank builds the cache, and the others wait for it.
+
+    Raises:
+        UserError: The corpus, the tokenizer or the existing cache cannot be used.
+    """
+    from llama_c4.run.preparation import run_preparation
+
+    config = to_run_config("prepare", config)
+    run_preparation(config, verify=False)
+    return Path(config.data.cache_dir)
 
 
 @restore_process_state()

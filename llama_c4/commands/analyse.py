@@ -101,7 +101,7 @@ def _run_as_jobs(
         from llama_c4.analysis.shares import shares
         from llama_c4.launch.clusters import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
-        from llama_c4.run.inference import INSPECTION_OVERRIDES
+        from llama_c4.run.loading.inference import INSPECTION_OVERRIDES
 
     local_overrides = () if load_cluster(args.on).is_local else INSPECTION_OVERRIDES
     measure_units: list[WorkUnit] = []

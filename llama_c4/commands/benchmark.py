@@ -15,7 +15,7 @@ from llama_c4.commands.command import Command, add_config_dir, add_overrides
 from llama_c4.config.errors import ConfigError
 
 if TYPE_CHECKING:
-    from llama_c4.profiling.protocol import TimingProtocol
+    from llama_c4.tools.profiling.protocol import TimingProtocol
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -30,8 +30,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     protocol = _build_protocol(args, {"--budget-minutes": args.budget_minutes})
-    from llama_c4.profiling.records import BENCHMARKS_FILE
-    from llama_c4.profiling.tuner import run_benchmark
+    from llama_c4.tools.profiling.records import BENCHMARKS_FILE
+    from llama_c4.tools.profiling.tuner import run_benchmark
 
     return run_benchmark(
         args.rest,
@@ -57,8 +57,8 @@ def add_packed_arguments(parser: ArgumentParser) -> None:
 
 
 def run_packed(args: Namespace) -> int:
-    from llama_c4.profiling.packed_workers import run_packed_benchmark
-    from llama_c4.profiling.records import BENCHMARKS_FILE
+    from llama_c4.tools.profiling.packed_workers import run_packed_benchmark
+    from llama_c4.tools.profiling.records import BENCHMARKS_FILE
 
     worker_counts = [arg for arg in args.num_workers if "=" not in arg]  # overrides may follow the numbers
     if invalid := [arg for arg in worker_counts if not arg.isdecimal() or int(arg) == 0]:
@@ -79,8 +79,8 @@ def add_throughput_arguments(parser: ArgumentParser) -> None:
 
 
 def run_throughput(args: Namespace) -> int:
-    from llama_c4.profiling.records import BENCHMARKS_FILE
-    from llama_c4.profiling.throughput import run_throughput_benchmark
+    from llama_c4.tools.profiling.records import BENCHMARKS_FILE
+    from llama_c4.tools.profiling.throughput import run_throughput_benchmark
 
     return run_throughput_benchmark(args.rest, _build_protocol(args), records=BENCHMARKS_FILE)
 
@@ -116,7 +116,7 @@ def _build_protocol(args: Namespace, extra_options: Mapping[str, float] | None =
     if errors := [f"{name}={value}: expected a number > 0." for name, value in option_values.items() if not value > 0]:
         raise ConfigError(*errors)
     from llama_c4.config.composition.hydra_node import reject_hydra_overrides
-    from llama_c4.profiling.protocol import TimingProtocol
+    from llama_c4.tools.profiling.protocol import TimingProtocol
 
     reject_hydra_overrides(args.rest, "benchmarks")
     return TimingProtocol(

@@ -38,7 +38,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.campaign.commands import run_campaign
+    from llama_c4.launch.campaign.commands import run_campaign
 
     return run_campaign(
         args.path,
@@ -61,7 +61,7 @@ def add_resume_arguments(parser: ArgumentParser) -> None:
 
 
 def run_management_command(args: Namespace) -> int:
-    from llama_c4.campaign.commands import cancel, collect, resume, show_status
+    from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
 
     if args.command == "resume":
         return resume(args.path, args.rest)

@@ -143,8 +143,8 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     Raises:
         ConfigError: A launcher setting is invalid or given without a launcher.
     """
-    from llama_c4.checkpoint.paths import find_enclosing_run
     from llama_c4.launch.settings.command_launcher import LAUNCHER_HINT, select_work_launcher, split_launcher_overrides
+    from llama_c4.storage.checkpoint.paths import find_enclosing_run
 
     if args.jobs is not None and args.jobs < 1:
         raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
@@ -169,7 +169,7 @@ def resolve_run_path(name: str) -> Path:
     path = next((candidate for candidate in (Path(name), DEFAULT_OUTPUT_DIR / name) if candidate.exists()), None)
     if path is not None or not DEFAULT_OUTPUT_DIR.is_dir():
         return path or Path(name)
-    from llama_c4.results.run_summary import find_run_folders
+    from llama_c4.studies.results.run_summary import find_run_folders
 
     matches = [str(candidate) for candidate in find_run_folders(DEFAULT_OUTPUT_DIR) if candidate.name == name]
     if len(matches) > 1:
@@ -225,9 +225,9 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
         CheckpointError: The checkpoint does not exist.
         ConfigError: The run's config.yaml has no such worker. This is checked here, before torch is imported.
     """
-    from llama_c4.checkpoint.paths import check_path_exists
     from llama_c4.config.pretrained.source import find_model_files
     from llama_c4.run.published.import_run import resolve_weights_path
+    from llama_c4.storage.checkpoint.paths import check_path_exists
 
     if not path.exists() and (files := find_model_files(path)) is not None:
         return Path(files.name)

@@ -44,7 +44,7 @@ def get_table_options(args: Namespace) -> dict[str, Any]:
 
 def load_study(args: Namespace, paths: Sequence[Path], **options: Any) -> Study:
     """Read a command's loss table or run folders; see `load_table`."""
-    from llama_c4.results.run_summary import read_folders
+    from llama_c4.studies.results.run_summary import read_folders
     from llama_c4.studies.study import Study
 
     study = load_table(args, paths, **options) or Study.from_runs(read_folders(paths, pool_code=args.pool_code))

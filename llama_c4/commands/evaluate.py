@@ -28,13 +28,13 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
-    from llama_c4.checkpoint.weights import StoredWeights
     from llama_c4.config.schema import RunConfig
     from llama_c4.data.cache import TokenCache
-    from llama_c4.evaluation.validation import ValidationResult
-    from llama_c4.evaluation.validator import Validator
     from llama_c4.launch.settings.schema import LaunchConfig
-    from llama_c4.run.inference import LoadedRun
+    from llama_c4.run.loading.inference import LoadedRun
+    from llama_c4.storage.checkpoint.weights import StoredWeights
+    from llama_c4.trainer.evaluation.validation import ValidationResult
+    from llama_c4.trainer.evaluation.validator import Validator
 
 logger = get_logger(__name__)
 
@@ -84,9 +84,9 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
     with fast_torch_import():
         from llama_c4.launch.clusters import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
-        from llama_c4.run.evaluation_cache import open_evaluation_cache, split_cache_overrides
-        from llama_c4.run.inference import INSPECTION_OVERRIDES, open_run
-        from llama_c4.run.stored_model import hash_model_code
+        from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
+        from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
+        from llama_c4.run.loading.stored_model import hash_model_code
 
     cache_overrides, run_overrides = split_cache_overrides(overrides)
     local_overrides = None if load_cluster(args.on).is_local else [*run_overrides, *INSPECTION_OVERRIDES]
@@ -110,7 +110,7 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
 def _build_validator(
     run: LoadedRun, cache: TokenCache, stop_requested: Callable[[], bool] = lambda: False
 ) -> Validator:
-    from llama_c4.evaluation.validator import Validator
+    from llama_c4.trainer.evaluation.validator import Validator
 
     return Validator(
         cache,
@@ -133,16 +133,16 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         trust_code: Build a custom model from the code in the run folder.
     """
     with fast_torch_import():
-        from llama_c4.checkpoint.validation_sums import write_validation_sums
         from llama_c4.config.compose import parse_config
         from llama_c4.data.preparation.progress import PreparationDisplay
-        from llama_c4.evaluation.probe import ValidationScope, summarize_validation, validate_workers
-        from llama_c4.metrics.records import to_strict
-        from llama_c4.results.other_caches import get_results_folder
         from llama_c4.run.build import select_validated_models
-        from llama_c4.run.evaluation_cache import open_evaluation_cache, split_cache_overrides
-        from llama_c4.run.inference import open_run
+        from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
+        from llama_c4.run.loading.inference import open_run
         from llama_c4.runtime.atomic_io import append_json_line, make_folder
+        from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
+        from llama_c4.storage.metrics.records import to_strict
+        from llama_c4.studies.results.other_caches import get_results_folder
+        from llama_c4.trainer.evaluation.probe import ValidationScope, summarize_validation, validate_workers
 
     cache_overrides, run_overrides = split_cache_overrides(overrides)
     run = open_run(Path(path), run_overrides, trust_code=trust_code)
@@ -204,7 +204,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
 
 def _find_evaluations_file(checkpoint: Path) -> Path | None:
     """Return the run's evaluations file, or None if the checkpoint is not in a writable run folder."""
-    from llama_c4.checkpoint.paths import find_run_folder
+    from llama_c4.storage.checkpoint.paths import find_run_folder
 
     run_dir = find_run_folder(checkpoint)
     if run_dir is None:

@@ -19,9 +19,9 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
+    from llama_c4.analysis.tasks.suite import TaskSuite
     from llama_c4.launch.settings.schema import LaunchConfig
-    from llama_c4.run.inference import LoadedRun
-    from llama_c4.tasks.suite import TaskSuite
+    from llama_c4.run.loading.inference import LoadedRun
 
 logger = get_logger(__name__)
 
@@ -91,7 +91,7 @@ def read_task_options(args: Namespace) -> TaskOptions | None:
     Raises:
         ConfigError: An option is invalid or has no effect, or the harness is not installed.
     """
-    from llama_c4.tasks.entry import require_harness
+    from llama_c4.analysis.tasks.entry import require_harness
 
     given = {field.name: value for field in fields(TaskOptions) if (value := getattr(args, field.name)) is not None}
     if args.tasks is None:
@@ -143,8 +143,8 @@ def run_tasks(
     with fast_torch_import():
         from llama_c4.launch.clusters import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
-        from llama_c4.run.inference import INSPECTION_OVERRIDES, open_run
-        from llama_c4.run.stored_model import hash_model_code
+        from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
+        from llama_c4.run.loading.stored_model import hash_model_code
 
     with _keep_stdout_clean(options):
         suite = _load_suite(options)  # also downloads the datasets for jobs, whose nodes may have no network
@@ -196,7 +196,7 @@ def evaluate_tasks(
     Args:
         tasks_digest: Unused. Jobs are identified by their arguments, so this makes an edited task run again.
     """
-    from llama_c4.run.inference import open_run
+    from llama_c4.run.loading.inference import open_run
 
     task_options = TaskOptions(**options)
     run = open_run(Path(path), overrides, trust_code=trust_code)
@@ -205,7 +205,7 @@ def evaluate_tasks(
 
 
 def _load_suite(options: TaskOptions) -> TaskSuite:
-    from llama_c4.tasks.suite import TaskSuite
+    from llama_c4.analysis.tasks.suite import TaskSuite
 
     return TaskSuite(options.tasks, options.include_path, limit=options.limit, num_fewshot=options.num_fewshot)
 
@@ -218,11 +218,11 @@ def _evaluate(
     run: LoadedRun, suite: TaskSuite, overrides: Sequence[str], options: TaskOptions, worker: int | None
 ) -> str:
     """Score the loaded weights, store the results, and return the text to print."""
-    from llama_c4.checkpoint.paths import find_run_folder
-    from llama_c4.results.task_results import TASKS_FOLDER, write_result
+    from llama_c4.analysis.tasks.harness_model import HarnessModel
+    from llama_c4.storage.checkpoint.paths import find_run_folder
+    from llama_c4.studies.results.task_results import TASKS_FOLDER, write_result
     from llama_c4.studies.table_formats import render_table
     from llama_c4.studies.task_tables import build_score_table
-    from llama_c4.tasks.harness_model import HarnessModel
 
     keys, evaluation = {override.lstrip("+").partition("=")[0] for override in overrides}, run.config.evaluation
     batch_size = evaluation.batch_size if "evaluation.batch_size" in keys else options.batch_size
@@ -260,7 +260,7 @@ def _can_write(folder: Path) -> bool:
 
 def _update_wandb(run_dir: Path) -> None:
     """Add the run's task results to its W&B run, if it has one. A failure is only a warning."""
-    from llama_c4.metrics.wandb.summary import update_summary
+    from llama_c4.storage.metrics.wandb.summary import update_summary
     from llama_c4.studies.task_tables import build_wandb_summary
 
     try:

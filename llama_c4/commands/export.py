@@ -23,10 +23,10 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
-    from llama_c4.checkpoint.weights import Weights
     from llama_c4.config.pretrained.source import PretrainedModel
     from llama_c4.config.schema import LlamaConfig, RunConfig
     from llama_c4.data.tokenization.tokenizer import Tokenizer
+    from llama_c4.storage.checkpoint.weights import Weights
 
 logger = get_logger(__name__)
 
@@ -100,18 +100,18 @@ def _export_weights(args: Namespace) -> int:
 
     path = resolve_checkpoint(resolve_weights_path(args.path, rebuild=update), worker)
     with fast_torch_import():
-        from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
-        from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors
-        from llama_c4.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, find_run_folder
-        from llama_c4.checkpoint.rebuild_weights import rebuild_weights
-        from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config, to_yaml
         from llama_c4.config.schema import LlamaConfig, MarkovConfig
         from llama_c4.config.workers import check_model_selection
-        from llama_c4.run.inference import read_model
-        from llama_c4.run.model_tokenizer import find_tokenizer, read_tokenizer_record, serialize_tokenizer
-        from llama_c4.run.pretrained import PretrainedWeights, find_conventions, has_only_weights
+        from llama_c4.run.loading.inference import read_model
+        from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record, serialize_tokenizer
+        from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions, has_only_weights
         from llama_c4.runtime.user_code.record import read_code_files
+        from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
+        from llama_c4.storage.checkpoint.huggingface import export_hugging_face, export_safetensors
+        from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, find_run_folder
+        from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
+        from llama_c4.storage.checkpoint.weights import load_weights
 
     if has_only_weights(path):
         if update is not None:
@@ -193,7 +193,7 @@ def _export_weights(args: Namespace) -> int:
 def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bool | None) -> Tokenizer | None:
     """Find the tokenizer, which also provides the EOS id. Its absence is an error only if `include` is true."""
     from llama_c4.config.schema import MarkovConfig
-    from llama_c4.run.model_tokenizer import find_tokenizer, read_tokenizer_record
+    from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record
 
     if isinstance(config.data, MarkovConfig):
         return None
@@ -215,7 +215,7 @@ def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bo
 
 def _read_foreign_files(pretrained: PretrainedModel, model: LlamaConfig, *, tokenizer: bool | None) -> dict[str, bytes]:
     """Read the configuration and tokenizer files of a model that llama_c4 did not train, for an unchanged copy."""
-    from llama_c4.checkpoint.conventions import TOKENIZER_FILES
+    from llama_c4.storage.checkpoint.conventions import TOKENIZER_FILES
 
     if tokenizer:
         pretrained.find_tokenizer_file()

@@ -78,7 +78,7 @@ def run(args: Namespace) -> int:
     sampling = Sampling(tokens=args.tokens, temperature=args.temperature, top_k=args.top_k, seed=args.seed)
     path = resolve_checkpoint(args.path, args.worker)
     with fast_torch_import():
-        from llama_c4.run.inference import load_with_overrides
+        from llama_c4.run.loading.inference import load_with_overrides
 
     loaded = load_with_overrides(path, args.worker, overrides, trust_code=args.trust_code)
     text_chunks = loaded.stream(prompt, **asdict(sampling))

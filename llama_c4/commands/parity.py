@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
-from llama_c4.parity.cases import CASE_GROUPS
+from llama_c4.tools.parity.cases import CASE_GROUPS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -20,7 +20,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     from llama_c4.config.composition.hydra_node import reject_hydra_overrides
-    from llama_c4.parity.runner import run_parity
+    from llama_c4.tools.parity.runner import run_parity
 
     reject_hydra_overrides(args.rest, "parity")
     return run_parity(args.rest, skip=args.skip)

@@ -20,7 +20,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.campaign.preflight import run_preflight
+    from llama_c4.launch.campaign.preflight import run_preflight
 
     # `on` is the launcher's name, and `rates` are throughputs in tokens per second.
     return run_preflight(args.rest, multirun=args.multirun, on=args.on, rates=args.rate, measure=args.measure)

@@ -36,8 +36,8 @@ def run(args: Namespace) -> int:
 
     config = compose_config(args.rest)
     _check_shard_size(args.rest, config)
-    from llama_c4.api.preparation import run_preparation
     from llama_c4.data.preparation.prepare import exit_on_sigterm
+    from llama_c4.run.preparation import run_preparation
 
     with exit_on_sigterm(owns_process=True):
         exit_code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)

@@ -41,11 +41,11 @@ def run(args: Namespace) -> int:
     if len(runs) == 1 and (runs[0] / "campaign.yaml").is_file():
         if args.pool_code:
             raise ConfigError("--pool-code: all runs of a campaign have the same code. Remove the option.")
-        from llama_c4.campaign.html_report import write_campaign_report
+        from llama_c4.launch.campaign.html_report import write_campaign_report
 
         write_campaign_report(runs[0], args.out, formats=args.format)
     else:
-        from llama_c4.report.html import write_report
+        from llama_c4.studies.report.html import write_report
 
         write_report(runs, args.out, formats=args.format, pool_code=args.pool_code)
     logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")

@@ -14,7 +14,7 @@ from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
-    from llama_c4.results.run_summary import RunSummary
+    from llama_c4.studies.results.run_summary import RunSummary
     from llama_c4.studies.scaling.observations import Observation
 
 logger = get_logger(__name__)
@@ -69,7 +69,7 @@ def run(args: Namespace) -> int:
 def _print_predictions(
     args: Namespace, source: Path, observations: Sequence[Observation], runs: Sequence[RunSummary]
 ) -> None:
-    from llama_c4.campaign.targets import parse_targets
+    from llama_c4.launch.campaign.targets import parse_targets
     from llama_c4.runtime.atomic_io import format_strict_json
     from llama_c4.studies.scaling.output import CAVEAT, format_scores, score_to_json
     from llama_c4.studies.scaling.prediction import predict_all, score

@@ -22,7 +22,7 @@ from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
 from llama_c4.log import get_logger
-from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero
+from llama_c4.runtime.distributed.torchrun_env import read_rank_info, report_errors_on_rank_zero
 
 logger = get_logger(__name__)
 

@@ -11,7 +11,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, 
 from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
-    from llama_c4.results.run_summary import RunSummary
+    from llama_c4.studies.results.run_summary import RunSummary
 
 logger = get_logger(__name__)
 
@@ -24,8 +24,8 @@ def add_sync_arguments(parser: ArgumentParser) -> None:
 
 
 def run_sync(args: Namespace) -> int:
-    from llama_c4.metrics.wandb.environment import read_mode
-    from llama_c4.metrics.wandb.sink import rebuild_wandb
+    from llama_c4.storage.metrics.wandb.environment import read_mode
+    from llama_c4.storage.metrics.wandb.sink import rebuild_wandb
     from llama_c4.studies.recipes import build_study_records
     from llama_c4.studies.task_tables import build_wandb_summary
 
@@ -50,7 +50,7 @@ def run_sync(args: Namespace) -> int:
 
 
 def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
-    from llama_c4.results.run_summary import merge_runs, scan
+    from llama_c4.studies.results.run_summary import merge_runs, scan
 
     runs = merge_runs(run for path in paths for run in scan(resolve_run_path(path)))
     if not runs:
@@ -68,8 +68,8 @@ def add_workspace_arguments(parser: ArgumentParser) -> None:
 
 
 def run_workspace(args: Namespace) -> int:
-    from llama_c4.metrics.wandb.environment import read_variable
-    from llama_c4.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run
+    from llama_c4.storage.metrics.wandb.environment import read_variable
+    from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run
 
     project_path = args.project or read_variable("project") or DEFAULT_PROJECT
     entity, project = project_path.split("/", 1) if "/" in project_path else (read_variable("entity"), project_path)
@@ -77,8 +77,8 @@ def run_workspace(args: Namespace) -> int:
         raise ConfigError(
             f"{project_path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY."
         )
-    from llama_c4.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
-    from llama_c4.results.labels import find_differing_keys
+    from llama_c4.storage.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
+    from llama_c4.studies.results.labels import find_differing_keys
 
     runs = _find_runs(args.rest) if args.rest else []
     url = save_workspace(

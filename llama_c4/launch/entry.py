@@ -29,11 +29,11 @@ from llama_c4.launch.slurm.requeue import is_preempted, read_restart_count, reco
 from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
-from llama_c4.runtime.torchrun_env import share_startup_errors
 
 logger = get_logger(__name__)
 

@@ -21,7 +21,7 @@ from llama_c4.config.schema import (
     SpeedrunConfig,
     TrainerConfig,
 )
-from llama_c4.model import speedrun_layout
+from llama_c4.model.speedrun import layout
 
 CHUNK_ROWS = {"cpu": 512, "cuda": 8192}
 """Number of tokens (rows of the logit matrix) that the chunked loss processes at a time, by device type."""
@@ -108,7 +108,7 @@ def num_parameters(config: ModelConfig) -> int:
             raise ConfigError(f"model._target_={config.class_path}: the config does not record the parameter count.")
         return config.num_parameters
     if isinstance(config, SpeedrunConfig):
-        return speedrun_layout.num_parameters(config)
+        return layout.num_parameters(config)
     per_layer = sum(map(math.prod, _get_block_shapes(config).values()))
     tables = config.vocab_size * config.hidden_size + _count_untied_head(config)
     return tables + config.num_layers * per_layer + config.hidden_size
@@ -139,7 +139,7 @@ def num_non_embedding_parameters(config: ModelConfig) -> int:
     if isinstance(config, CustomModelConfig):
         return num_parameters(config) - (config.num_embedding_parameters or 0)
     if isinstance(config, SpeedrunConfig):
-        return num_parameters(config) - speedrun_layout.num_embedding_parameters(config)
+        return num_parameters(config) - layout.num_embedding_parameters(config)
     return num_parameters(config) - config.vocab_size * config.hidden_size - _count_untied_head(config)
 
 
@@ -156,7 +156,7 @@ def flops_per_target(config: ModelConfig) -> int:
     if isinstance(config, CustomModelConfig):
         return 6 * num_parameters(config)
     if isinstance(config, SpeedrunConfig):
-        return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
+        return 6 * (layout.matmul_macs_per_token(config) + layout.attention_macs_per_token(config))
     attention = 12 * config.num_layers * config.context_length * config.num_heads * get_head_size(config)
     return 6 * (num_parameters(config) - _count_untied_head(config)) + attention
 
@@ -262,7 +262,7 @@ def estimate_evaluation_bytes(
     if isinstance(config, SpeedrunConfig):
         layer_bytes = (
             batch_size
-            * speedrun_layout.choose_subsequence_length(config, context_length)
+            * layout.choose_subsequence_length(config, context_length)
             * (19 * residual_bytes + 4 * intermediate_bytes)
         )
     else:
@@ -286,7 +286,7 @@ def _activation_bytes_per_token(
     if isinstance(config, CustomModelConfig):
         return 0
     if isinstance(config, SpeedrunConfig):
-        num_values = speedrun_layout.estimate_activations_per_token(
+        num_values = layout.estimate_activations_per_token(
             config, is_bfloat16=precision == "bfloat16", recompute=recompute
         )
         return num_values * (8 if precision == "float64" else 4)

@@ -29,7 +29,7 @@ from llama_c4.optim.gated_adam import gated_adam_
 from llama_c4.optim.muon_variants import MatrixRule, MatrixState
 from llama_c4.optim.orthogonalization import transpose_if_tall
 from llama_c4.optim.sharded_orthogonalization import orthogonalize_sharded_
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 
 MOMENT_KEYS = ("exp_avg", "exp_avg_sq")
 

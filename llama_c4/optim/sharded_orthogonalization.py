@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 
 
 def assign_matrices(shapes: Sequence[Sequence[int]], num_ranks: int) -> list[list[int]]:

@@ -10,8 +10,6 @@ import socket
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import LINEAGE_FILE
-from llama_c4.checkpoint.run_folder import ACCEPTED_KEY
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.schema import RunConfig
@@ -26,6 +24,8 @@ from llama_c4.runtime.user_code.record import (
     read_versions,
 )
 from llama_c4.runtime.user_code.snapshot import Snapshot, list_section_targets, take_snapshots
+from llama_c4.storage.checkpoint.paths import LINEAGE_FILE
+from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 
 logger = get_logger(__name__)
 

@@ -26,7 +26,7 @@ from llama_c4.data.cache_code import check_cache_code
 from llama_c4.data.cache_match import check_cache, check_document_token, find_capacity_error, find_source_changes
 from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.run.estimate import build_run_plan
-from llama_c4.runtime.torchrun_env import warn_once
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.training_plan import TrainingPlan
 
 TOTAL_TOKENS_KEY = "training.total_tokens"

@@ -9,7 +9,6 @@ from __future__ import annotations
 from functools import cache
 from typing import Literal
 
-from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     CustomModelConfig,
@@ -31,6 +30,7 @@ from llama_c4.model.accounting import (
     num_parameters,
 )
 from llama_c4.optim.momentum_schedule import check_scheduled_steps
+from llama_c4.storage.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.training_plan import TrainingPlan, build_plan
 
 _build_plan = cache(build_plan)  # checks and forecasts request the same plan repeatedly

@@ -14,13 +14,13 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import bind_target, translate_user_errors
 from llama_c4.config.schema import CallbackConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers
-from llama_c4.metrics.records import BUILT_IN_KINDS, Record
 from llama_c4.model.custom import unwrap_model
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import resolve_micro_batch_size
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record
 from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
 from llama_c4.trainer.callback import EVENTS, TrainingContext
 from llama_c4.trainer.callback_runner import CallbackRunner, NamedCallback

@@ -12,22 +12,9 @@ from typing import Any, cast, final
 
 import numpy as np
 
-from llama_c4.checkpoint.components import OBSERVER_PREFIX
-from llama_c4.checkpoint.conventions import CONVENTIONS_FILE
-from llama_c4.checkpoint.format import read_checkpoint
-from llama_c4.checkpoint.origin import get_source, write_origin
-from llama_c4.checkpoint.paths import LOG_FILE, list_checkpoints
-from llama_c4.checkpoint.run_folder import RunFolder, Status
-from llama_c4.checkpoint.store import CheckpointStore
-from llama_c4.checkpoint.validation_sums import write_validation_sums
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.metrics.console import GuardedStream, PlainSink, open_log
-from llama_c4.metrics.logger import RunLogger
-from llama_c4.metrics.records import to_strict
-from llama_c4.metrics.sinks import Display
-from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.data_checks import RunInputs
@@ -35,7 +22,7 @@ from llama_c4.run.data_parallel.coordination import RankZeroProbe
 from llama_c4.run.extensions import CALLBACKS_COMPONENT
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
-from llama_c4.run.model_tokenizer import describe_tokenizer
+from llama_c4.run.loading.model_tokenizer import describe_tokenizer
 from llama_c4.run.optimizer_checks import describe_optimizer
 from llama_c4.run.probes import SharedContext, Trainable, build_probes
 from llama_c4.run.replica import Replica
@@ -53,10 +40,23 @@ from llama_c4.run.storage import (
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.stop_signals import Stopped
+from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX
+from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
+from llama_c4.storage.checkpoint.format import read_checkpoint
+from llama_c4.storage.checkpoint.origin import get_source, write_origin
+from llama_c4.storage.checkpoint.paths import LOG_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.run_folder import RunFolder, Status
+from llama_c4.storage.checkpoint.store import CheckpointStore
+from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
+from llama_c4.storage.metrics.console import GuardedStream, PlainSink, open_log
+from llama_c4.storage.metrics.logger import RunLogger
+from llama_c4.storage.metrics.records import to_strict
+from llama_c4.storage.metrics.sinks import Display
+from llama_c4.storage.metrics.throughput import TrainingClock
 from llama_c4.trainer.cuda_graphs import GraphedEngine, GraphedFullBatchEngine
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.reproducibility import check_reproducibility
 from llama_c4.trainer.sync import SyncEngine
 

@@ -7,13 +7,20 @@ import importlib.util
 from collections.abc import Callable
 from typing import Any, cast
 
-from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LoggingConfig, RunConfig
-from llama_c4.metrics.sinks import ExternalSink
-from llama_c4.metrics.wandb.environment import read_sweep_parameters, read_variable
-from llama_c4.metrics.wandb.run_identity import WandbRun, apply_settings, load_run, resolve_mode, resolve_run, save_run
-from llama_c4.metrics.wandb.sink import WandbSink
+from llama_c4.storage.checkpoint.run_folder import RunFolder
+from llama_c4.storage.metrics.sinks import ExternalSink
+from llama_c4.storage.metrics.wandb.environment import read_sweep_parameters, read_variable
+from llama_c4.storage.metrics.wandb.run_identity import (
+    WandbRun,
+    apply_settings,
+    load_run,
+    resolve_mode,
+    resolve_run,
+    save_run,
+)
+from llama_c4.storage.metrics.wandb.sink import WandbSink
 
 
 def check_loggers(logging: LoggingConfig) -> None:
@@ -54,7 +61,7 @@ def open_sinks(
     """
     sinks: list[ExternalSink] = []
     if config.logging.tensorboard:
-        from llama_c4.metrics.tensorboard_sink import TensorBoardSink
+        from llama_c4.storage.metrics.tensorboard_sink import TensorBoardSink
 
         sinks.append(TensorBoardSink(folder.path, message=log))
     settings = config.logging.wandb

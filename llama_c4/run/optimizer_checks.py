@@ -15,7 +15,7 @@ from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConf
 from llama_c4.config.workers import select_worker
 from llama_c4.model.custom import CustomModel
 from llama_c4.model.llama import Llama
-from llama_c4.model.speedrun import Speedrun
+from llama_c4.model.speedrun.model import Speedrun
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
 from llama_c4.optim.combined import CombinedOptimizer, list_members
 from llama_c4.optim.custom import MUON_FLAG, CustomPlan
@@ -28,7 +28,7 @@ from llama_c4.optim.roles import describe_parameters
 from llama_c4.optim.sgd import Descent
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.torchrun_env import warn_once
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import TrainingPlan
 

@@ -17,7 +17,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from llama_c4.checkpoint.format import to_plain
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception
@@ -36,6 +35,7 @@ from llama_c4.optim.evaluation_weights import EvaluationWeights
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.optim.state_encoding import UnsupportedState
 from llama_c4.runtime.seeding import preserve_rng_state
+from llama_c4.storage.checkpoint.format import to_plain
 
 NUM_UPDATES = 12
 RESUME_POINTS = (0, 1, 5)

@@ -18,9 +18,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, cast, final
 
-from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.paths import list_checkpoints
-from llama_c4.checkpoint.resume import index_checkpoints
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
@@ -30,10 +27,6 @@ from llama_c4.config.workers import data_seed, require_scalar
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.data.loading.worker_streams import SeparateStreams
 from llama_c4.log import get_logger
-from llama_c4.metrics.console import build_display
-from llama_c4.metrics.pack_console import PackDisplay
-from llama_c4.metrics.records import Record
-from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import build_packed_engine, build_training_stream
 from llama_c4.run.checks import check_config, check_inputs
@@ -50,11 +43,18 @@ from llama_c4.run.train import run_training
 from llama_c4.runtime.outcome import JobOutcome, run_job
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
+from llama_c4.storage.checkpoint.header import Position
+from llama_c4.storage.checkpoint.paths import list_checkpoints
+from llama_c4.storage.checkpoint.resume import index_checkpoints
+from llama_c4.storage.metrics.console import build_display
+from llama_c4.storage.metrics.pack_console import PackDisplay
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.throughput import TrainingClock
 from llama_c4.trainer.cuda_graphs import GraphedEngine
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.lanes import Lane
 from llama_c4.trainer.loop import train
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress, Update
 
 logger = get_logger(__name__)

@@ -32,16 +32,6 @@ from llama_c4.dynamics.recording.files import DynamicsFiles, has_dynamics_files
 from llama_c4.dynamics.recording.other_ranks import MicroBatchObserver
 from llama_c4.dynamics.recording.partial_result import ResumeState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
-from llama_c4.evaluation.forward_consistency import ForwardPasses
-from llama_c4.evaluation.probe import (
-    ConsensusProbe,
-    ForwardConsistencyProbe,
-    SubsetProbe,
-    TrainingSampleProbe,
-)
-from llama_c4.evaluation.validation import choose_subset
-from llama_c4.evaluation.validator import Validator
-from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import (
     Engine,
@@ -52,10 +42,20 @@ from llama_c4.run.build import (
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.stop_signals import Stop
+from llama_c4.storage.metrics.throughput import TrainingClock
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Probe, Record, Recorder
+from llama_c4.trainer.evaluation.forward_consistency import ForwardPasses
+from llama_c4.trainer.evaluation.probe import (
+    ConsensusProbe,
+    ForwardConsistencyProbe,
+    SubsetProbe,
+    TrainingSampleProbe,
+)
+from llama_c4.trainer.evaluation.validation import choose_subset
+from llama_c4.trainer.evaluation.validator import Validator
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.optimizer_step import SingleModelEngine
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.reproducibility import MicroBatchWriter
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 

@@ -17,9 +17,6 @@ import torch
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.evaluation.probe import run_final_validation
-from llama_c4.metrics.logger import RunLogger
-from llama_c4.metrics.sinks import FINAL_EVALUATION_PHASE
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import Engine, count_micro_step_blocks, select_validated_models
 from llama_c4.run.data_parallel.coordination import build_agreement_rule
@@ -29,9 +26,12 @@ from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
+from llama_c4.storage.metrics.logger import RunLogger
+from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
+from llama_c4.trainer.decentralized.gathering_logger import gather_if_distributed
 from llama_c4.trainer.engine import Record, StepOutcome
+from llama_c4.trainer.evaluation.probe import run_final_validation
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.gathering_logger import gather_if_distributed
 from llama_c4.trainer.loop import Checkpoints, train
 from llama_c4.training_plan import Progress, Update
 

@@ -8,12 +8,12 @@ from pathlib import Path
 from llama_c4.config.schema import RunConfig, TextConfig
 from llama_c4.data.cache import TokenSplit
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
-from llama_c4.evaluation.text import generate_text
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import select_validated_models
 from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.atomic_io import write_json
+from llama_c4.trainer.evaluation.text import generate_text
 
 SAMPLES_FILE = "samples.json"
 PROMPT_TOKENS = 16

@@ -12,15 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, final
 
-from llama_c4.checkpoint.components import OBSERVER_PREFIX, Components
-from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED, read_checkpoint, write_checkpoint
-from llama_c4.checkpoint.header import CheckpointHeader, Position
-from llama_c4.checkpoint.paths import TRUNK_FILE, get_recovery_path, list_checkpoints
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.errors import CheckpointError, DivergedError, RankError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
-from llama_c4.metrics.logger import RunLogger
 from llama_c4.run.probes import SharedContext, Trainable
 from llama_c4.run.storage import hash_weights
 from llama_c4.run.trunk_rules import (
@@ -37,8 +31,14 @@ from llama_c4.run.trunk_rules import (
     shares_trunks,
 )
 from llama_c4.runtime.atomic_io import make_folder, write_json
+from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX, Components
+from llama_c4.storage.checkpoint.format import KIND_ORDINARY, KIND_PACKED, read_checkpoint, write_checkpoint
+from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
+from llama_c4.storage.checkpoint.paths import TRUNK_FILE, get_recovery_path, list_checkpoints
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.storage.metrics.logger import RunLogger
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.lanes import Lane
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
 
 TRUNK_PART = f"{OBSERVER_PREFIX}trunk"

@@ -9,8 +9,6 @@ from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
-from llama_c4.checkpoint.origin import get_source
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, RunConfig
@@ -30,10 +28,12 @@ from llama_c4.run.sources.start import Start, open_start
 from llama_c4.run.state import RunState
 from llama_c4.run.storage import check_latest_checkpoint
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.user_code.snapshot import list_targets
+from llama_c4.storage.checkpoint.origin import get_source
+from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Progress
 

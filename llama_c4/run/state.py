@@ -12,15 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from llama_c4.checkpoint.header import BUDGET_KEYS
-from llama_c4.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRUNK_FILE, list_checkpoints
-from llama_c4.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
 from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError, UserError
 from llama_c4.config.identity import diff_settings, recipe_identity, run_folder, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
-from llama_c4.metrics.records import from_strict
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import (
     accept_changes,
@@ -33,6 +29,10 @@ from llama_c4.run.estimate import build_run_plan, is_mid_round
 from llama_c4.runtime.atomic_io import move_aside, read_json
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.outcome import JobState
+from llama_c4.storage.checkpoint.header import BUDGET_KEYS
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRUNK_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
+from llama_c4.storage.metrics.records import from_strict
 
 logger = get_logger(__name__)
 

@@ -13,27 +13,27 @@ import torch
 from torch import Tensor
 
 from llama_c4 import __version__
-from llama_c4.checkpoint.components import Components
-from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED
-from llama_c4.checkpoint.header import CheckpointHeader, Position, check_header
-from llama_c4.checkpoint.paths import METRICS_FILE
-from llama_c4.checkpoint.resume import CheckpointLoader, read_latest_header
-from llama_c4.checkpoint.run_folder import RunFolder
-from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.metrics.logger import RunLogger
-from llama_c4.metrics.sinks import Display, JsonlSink, StatusDisplay
-from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import is_mid_round
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import SharedContext, Trainable
+from llama_c4.storage.checkpoint.components import Components
+from llama_c4.storage.checkpoint.format import KIND_ORDINARY, KIND_PACKED
+from llama_c4.storage.checkpoint.header import CheckpointHeader, Position, check_header
+from llama_c4.storage.checkpoint.paths import METRICS_FILE
+from llama_c4.storage.checkpoint.resume import CheckpointLoader, read_latest_header
+from llama_c4.storage.checkpoint.run_folder import RunFolder
+from llama_c4.storage.checkpoint.store import CheckpointStore
+from llama_c4.storage.metrics.logger import RunLogger
+from llama_c4.storage.metrics.sinks import Display, JsonlSink, StatusDisplay
+from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Recorder
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
 
 

@@ -15,8 +15,6 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.world import read_rank_info
 from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
-from llama_c4.metrics.console import build_display
-from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.run.checks import check_config, check_run
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.data_parallel.coordination import share_engine
@@ -29,9 +27,11 @@ from llama_c4.run.replica import Replica
 from llama_c4.run.startup import assemble_run, check_unlocked, set_up_device
 from llama_c4.run.state import RunState, claim_run_folder, inspect_run, prepare_folder, skip_run
 from llama_c4.runtime.device_and_precision import configure_determinism
-from llama_c4.runtime.distributed import DistributedStop, Ranks, init_distributed
+from llama_c4.runtime.distributed.ranks import DistributedStop, Ranks, init_distributed
+from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop, Stopped, StopRequest
-from llama_c4.runtime.torchrun_env import report_errors_on_rank_zero
+from llama_c4.storage.metrics.console import build_display
+from llama_c4.storage.metrics.throughput import TrainingClock
 
 logger = get_logger(__name__)
 

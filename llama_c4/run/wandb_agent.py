@@ -7,8 +7,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import CONFIG_FILE
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import load_config
 from llama_c4.config.composition.dict_config import is_multirun_job
 from llama_c4.config.dotted_keys import apply_settings
@@ -16,14 +14,16 @@ from llama_c4.config.errors import DivergedError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
-from llama_c4.metrics.scalars import read_history
-from llama_c4.metrics.wandb.environment import read_variable
-from llama_c4.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
-from llama_c4.metrics.wandb.sink import upload_records
 from llama_c4.run.state import inspect_run, prepare_folder, skip_run
+from llama_c4.runtime.distributed.torchrun_env import read_rank_info
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, is_locked
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
-from llama_c4.runtime.torchrun_env import read_rank_info
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.storage.metrics.scalars import read_history
+from llama_c4.storage.metrics.wandb.environment import read_variable
+from llama_c4.storage.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
+from llama_c4.storage.metrics.wandb.sink import upload_records
 
 logger = get_logger(__name__)
 

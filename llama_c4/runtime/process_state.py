@@ -17,8 +17,8 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from llama_c4.runtime.distributed.torchrun_env import override_environment
 from llama_c4.runtime.stop_signals import STOP_SIGNALS
-from llama_c4.runtime.torchrun_env import override_environment
 
 RESTORED_ENV_VARS = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 """Environment variables that a run sets, directly or through torch."""

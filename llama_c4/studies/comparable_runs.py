@@ -7,20 +7,26 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import is_hydra_output
-from llama_c4.checkpoint.validation_sums import read_validation_sums
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.cache import TokenCache
-from llama_c4.metrics.formatting import format_percent
-from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import GetLoss, Recipe, find_recipes_near, get_final_loss, get_final_subset_loss
-from llama_c4.results.other_caches import get_results_folder, select_cache_losses
-from llama_c4.results.run_summary import RunSummary, merge_runs, read_folder, read_run
-from llama_c4.results.sources import get_seeds
-from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
-from llama_c4.stats.seed_variance import SeedVariance
+from llama_c4.storage.checkpoint.paths import is_hydra_output
+from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
+from llama_c4.storage.metrics.formatting import format_percent
 from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.ranking import format_list
+from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.results.final_losses import (
+    GetLoss,
+    Recipe,
+    find_recipes_near,
+    get_final_loss,
+    get_final_subset_loss,
+)
+from llama_c4.studies.results.other_caches import get_results_folder, select_cache_losses
+from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_folder, read_run
+from llama_c4.studies.results.sources import get_seeds
+from llama_c4.studies.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
+from llama_c4.studies.stats.seed_variance import SeedVariance
 from llama_c4.studies.study import Study
 
 _SUBSET_KEYS = (

@@ -12,14 +12,14 @@ from functools import cached_property
 from statistics import fmean, median
 from typing import Any
 
-from llama_c4.metrics.records import nonfinite_to_none
-from llama_c4.results.final_losses import Recipe
-from llama_c4.stats.evaluation_variance import add_evaluation_noise
-from llama_c4.stats.multiple_comparisons import Contrast, order_by_mean
-from llama_c4.stats.seed_variance import SeedVariance, sample_variance
-from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, pairing_gain
+from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.method_descriptions import describe_methods
+from llama_c4.studies.results.final_losses import Recipe
+from llama_c4.studies.stats.evaluation_variance import add_evaluation_noise
+from llama_c4.studies.stats.multiple_comparisons import Contrast, order_by_mean
+from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, pairing_gain
 from llama_c4.studies.study import Study
 
 

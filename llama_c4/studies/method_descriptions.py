@@ -10,9 +10,9 @@ import math
 from collections.abc import Collection
 
 from llama_c4.config.formatting import format_count
-from llama_c4.stats.multiple_comparisons import Contrast
-from llama_c4.stats.seed_variance import SeedVariance
-from llama_c4.stats.t_tests import Difference
+from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.studies.stats.t_tests import Difference
 from llama_c4.studies.table_formats import Cell, Number, Table, format_p
 
 TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
@@ -55,7 +55,7 @@ def drop_redundant_columns(table: Table) -> Table:
 
 
 def describe_methods(contrasts: Collection[Contrast]) -> str:
-    """Describe the tests and their assumptions. tests/stats/test_error_rates.py measures the quoted error rates."""
+    """Describe the tests and their assumptions. test_error_rates.py measures the quoted error rates."""
     if not contrasts:
         return "No significance test was possible."
     tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))

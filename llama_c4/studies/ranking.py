@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from llama_c4.metrics import formatting
-from llama_c4.results.run_summary import SEED_KEY
-from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, max_sd_for_significance
+from llama_c4.storage.metrics import formatting
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, format_interval
+from llama_c4.studies.results.run_summary import SEED_KEY
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, max_sd_for_significance
 from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.table_formats import format_p
 

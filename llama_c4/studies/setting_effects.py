@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from llama_c4.results.labels import (
+from llama_c4.studies.results.labels import (
     collapse_model_shape,
     find_differing_keys,
     format_setting_value,

@@ -15,22 +15,28 @@ from statistics import fmean
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
-from llama_c4.results.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe, list_pooling_warnings
-from llama_c4.results.run_summary import RunSummary
-from llama_c4.stats.distributions import t_quantile
-from llama_c4.stats.evaluation_variance import EvaluationNoise
-from llama_c4.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
-from llama_c4.stats.seed_variance import (
+from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
+from llama_c4.studies.loss_table.options import TableOptions
+from llama_c4.studies.loss_table.reader import read_table
+from llama_c4.studies.results.final_losses import (
+    GetLoss,
+    Recipe,
+    get_final_loss,
+    group_by_recipe,
+    list_pooling_warnings,
+)
+from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.stats.distributions import t_quantile
+from llama_c4.studies.stats.evaluation_variance import EvaluationNoise
+from llama_c4.studies.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
+from llama_c4.studies.stats.seed_variance import (
     NEAR_BEST_MARGIN,
     Losses,
     SeedVariance,
     estimate_moderated_variance,
     pool_reported_sds,
 )
-from llama_c4.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means, drop_identical_runs
-from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
-from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.loss_table.reader import read_table
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means, drop_identical_runs
 
 
 @dataclass(frozen=True)

@@ -14,15 +14,15 @@ from statistics import fmean
 
 import numpy as np
 
-from llama_c4.checkpoint.paths import find_run_folder
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import format_count
-from llama_c4.results.final_losses import group_by_recipe, group_by_seed, list_pooling_warnings
-from llama_c4.results.run_summary import RunSummary, merge_runs, read_run, scan
-from llama_c4.results.task_results import TASKS_FOLDER, Score, TaskResult, read_ratios, read_results
-from llama_c4.stats.item_sampling import Ratio, estimate_difference
-from llama_c4.stats.t_tests import compare_means
+from llama_c4.storage.checkpoint.paths import find_run_folder
 from llama_c4.studies.method_descriptions import format_interval
+from llama_c4.studies.results.final_losses import group_by_recipe, group_by_seed, list_pooling_warnings
+from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_run, scan
+from llama_c4.studies.results.task_results import TASKS_FOLDER, Score, TaskResult, read_ratios, read_results
+from llama_c4.studies.stats.item_sampling import Ratio, estimate_difference
+from llama_c4.studies.stats.t_tests import compare_means
 from llama_c4.studies.table_formats import Cell, Number, Table
 
 Results = Mapping[Path, TaskResult]

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from llama_c4.log import get_logger
-from llama_c4.metrics.formatting import escape_control_characters
-from llama_c4.results.task_results import TASKS_FOLDER, TaskResult, read_results, select_largest
+from llama_c4.storage.metrics.formatting import escape_control_characters
 from llama_c4.studies.method_descriptions import format_interval
+from llama_c4.studies.results.task_results import TASKS_FOLDER, TaskResult, read_results, select_largest
 from llama_c4.studies.table_formats import Cell, Number, Table
 
 logger = get_logger(__name__)

@@ -13,10 +13,10 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.metrics.records import Record
-from llama_c4.metrics.window import StepOutcome
 from llama_c4.optim.state_encoding import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.aux_losses import AuxLosses
 from llama_c4.trainer.callback import Callback, TrainingContext
 from llama_c4.trainer.optimizer_step import SingleModelEngine

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.model.custom import EXTRA_STATE
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.training_plan import Update
 
 

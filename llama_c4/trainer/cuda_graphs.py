@@ -27,10 +27,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
 from llama_c4.model.hooks import has_hooks, module_fingerprint
 from llama_c4.runtime.torch_internals import SkipIfMissing
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.optimizer_step import get_active_observer
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Update
 

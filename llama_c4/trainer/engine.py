@@ -15,10 +15,10 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from llama_c4.data.batch import Batch
-from llama_c4.metrics.records import Record
-from llama_c4.metrics.window import StepOutcome
-from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed.communication import CommunicationCounter
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.training_plan import Progress, Update
 

@@ -22,13 +22,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.checkpoint.format import CorruptCheckpointError
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.runtime.communication import count_all_reduce_bytes
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.distributed import SINGLE_PROCESS
+from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 from llama_c4.runtime.torch_modes import preserve_buffers
+from llama_c4.storage.checkpoint.format import CorruptCheckpointError
 from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.gradient_accumulators import Accumulator, FixedPointSum

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 
 
 class Accumulator(Protocol):

@@ -19,10 +19,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from llama_c4.runtime.communication import CommunicationCounter
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.communication import CommunicationCounter
+from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.runtime.distributed.watchdog import wait_for_all
 from llama_c4.runtime.torch_internals import SkipIfMissing
-from llama_c4.runtime.watchdog import wait_for_all
 
 
 class GradientReducer:

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import Stop, Stopped
 from llama_c4.trainer.engine import Engine, Probe, Record, StepOutcome
 from llama_c4.training_plan import Progress, TrainingPlan, Update

@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.paths import MICRO_BATCHES_FOLDER
 from llama_c4.runtime.atomic_io import atomic_write, make_folder
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.storage.checkpoint.paths import MICRO_BATCHES_FOLDER
 
 
 class MicroBatchRecords:

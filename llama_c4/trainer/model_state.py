@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.model.custom import CustomModel
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.training_plan import Update
 

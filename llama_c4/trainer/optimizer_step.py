@@ -19,8 +19,8 @@ from llama_c4.optim.evaluation_weights import EvaluationWeights
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.optim.matrix_optimizer import shard_orthogonalization
 from llama_c4.optim.named_state import build_named_optimizer_state, is_built_in, load_optimizer_state
-from llama_c4.runtime.communication import CommunicationCounter
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome, UpdateObserver
 from llama_c4.training_plan import Update

@@ -20,8 +20,8 @@ from torch import Tensor, nn
 
 from llama_c4.data.batch import Batch
 from llama_c4.model.custom import CustomModel
-from llama_c4.runtime.communication import count_all_reduce_bytes
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
 from llama_c4.trainer.checks import check_tensors
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.gradient_reducer import GradientReducer

@@ -1,7 +1,7 @@
 # @package _global_
 # How many updates does full-batch training need, and at which learning rate? Uses fresh data, to avoid memorization, at
 # increasing batch sizes: 4 batch sizes x 2 lengths x 3 learning rates x 3 seeds = 72 runs. Extrapolate from them with
-# `python -m llama_c4.physics.full_batch_budget`.
+# `python -m llama_c4.tools.physics.full_batch_budget`.
 defaults:
   - full_batch
   - _self_

@@ -16,7 +16,7 @@ from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, DistributedPasses, PassResult
 from llama_c4.dynamics.recording.recorder import STATISTICS
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.torch_modes import preserve_state
 from tests.dynamics.cases import dense_hessian, ragged_set, random_batch, relative_error
 from tests.dynamics.recording.test_first_order import build_context

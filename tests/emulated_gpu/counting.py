@@ -9,9 +9,9 @@ import torch
 from torch._dynamo.utils import counters
 
 from llama_c4.config.compose import compose_config
-from llama_c4.profiling.timed_run import train_briefly
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.tools.profiling.timed_run import train_briefly
 from llama_c4.training_plan import Update
 from tests.emulated_gpu.controls import get_variable
 from tests.emulated_gpu.operators import stop_computing

@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from llama_c4.commands.main import main
-from llama_c4.run.inference import load_with_overrides
+from llama_c4.run.loading.inference import load_with_overrides
+from tests.analysis.tasks.conftest import build_rows, write_task
+from tests.analysis.tasks.test_harness_equality import read_items
 from tests.emulated_gpu.comparison import TOLERANCES, Gpus, assert_exit, measure_difference, train_on_gpus
 from tests.end_to_end.conftest import quiet_environment
 from tests.end_to_end.pretrained.conftest import folder  # noqa: F401
-from tests.tasks.conftest import build_rows, write_task
-from tests.tasks.test_harness_equality import read_items
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.schema import RunConfig
-from llama_c4.topology import exchange
+from llama_c4.trainer.decentralized import exchange
 from tests.emulated_gpu.comparison import CUSTOM, LLAMA, train, train_on_gpus
 from tests.emulated_gpu.machine import EmulatedGpus
 

@@ -22,7 +22,7 @@ def train_without_values(overrides: list[str]) -> int:
         sums[0].copy_(torch.tensor([[20.0], [1.0]]).expand_as(sums[0]))
 
     stop_computing()
-    with patch("llama_c4.runtime.distributed.Ranks.all_reduce", make_up_validation_sums):
+    with patch("llama_c4.runtime.distributed.ranks.Ranks.all_reduce", make_up_validation_sums):
         return main(["prepare", *overrides]) or main(["train", *overrides])
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch._inductor import config
 
-from llama_c4.benchmark.traffic import Speeds, Traffic, _record_generated_kernels, main
+from llama_c4.tools.benchmark.traffic import Speeds, Traffic, _record_generated_kernels, main
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
 

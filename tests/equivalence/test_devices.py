@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.data.batch import Batch
+from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw

@@ -18,7 +18,7 @@ from llama_c4.dynamics.recording import second_order
 from llama_c4.model import accounting
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.ops import linear
-from llama_c4.model.speedrun import build_speedrun
+from llama_c4.model.speedrun.model import build_speedrun
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from tests.tiny_llama import llama_config

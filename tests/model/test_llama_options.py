@@ -241,8 +241,8 @@ def test_traced_model_matches_the_reference(kernel: str, fast: bool, monkeypatch
 @pytest.mark.parametrize("name", ["linear", "all", "all without QK-norm"])
 def test_logits_gradients_and_curvature_match_transformers(name: str) -> None:
     transformers = pytest.importorskip("transformers")
-    from llama_c4.checkpoint.huggingface import map_to_hf_names
-    from llama_c4.checkpoint.huggingface_config import build_hf_config
+    from llama_c4.storage.checkpoint.huggingface import map_to_hf_names
+    from llama_c4.storage.checkpoint.huggingface_config import build_hf_config
 
     model = build(OPTIONS.get(name, ALL | {"qk_norm": False}), loss="plain")
     cls = transformers.Qwen3ForCausalLM if model.config.qk_norm else transformers.LlamaForCausalLM

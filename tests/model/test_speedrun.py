@@ -12,13 +12,14 @@ from torch import Tensor
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model import accounting, speedrun_layers, speedrun_layout
+from llama_c4.model import accounting
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.ops.attention import reference_attention
 from llama_c4.model.ops.attention_masks import find_earliest_keys
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
-from llama_c4.model.speedrun import Speedrun
-from llama_c4.model.speedrun_layers import compute_frequencies_and_scale
+from llama_c4.model.speedrun import layers, layout
+from llama_c4.model.speedrun.layers import compute_frequencies_and_scale
+from llama_c4.model.speedrun.model import Speedrun
 from tests.tiny_speedrun import BEGIN, tiny_speedrun
 
 TOKENS = torch.tensor([63, 11, 35, 10, 62, 2, 63, 50, 32, 28, 38, 62, 37, 26, 29, 46, 63])
@@ -126,7 +127,7 @@ def test_some_gradients_are_zero_at_initialization() -> None:
     assert not any(grads[name].any() for name in ("mudd_w1", "mudd_gate_w1", "smear_gate"))
     up, down = grads["mlp_bank"].unbind(1)
     assert not up.any()
-    assert [bool(entry.any()) for entry in down] == [entry != speedrun_layout.UNUSED_MLP_INDEX for entry in range(12)]
+    assert [bool(entry.any()) for entry in down] == [entry != layout.UNUSED_MLP_INDEX for entry in range(12)]
 
 
 def test_changing_a_token_leaves_earlier_losses_bitwise_unchanged() -> None:
@@ -147,7 +148,7 @@ def test_documents_are_independent_except_for_smearing_and_key_shift(
     model = golden_model(segment_cap=None)
     with torch.no_grad():
         model.scalars[22] = 0
-    monkeypatch.setattr(speedrun_layers, "_shift_keys", shift_within_documents)
+    monkeypatch.setattr(layers, "_shift_keys", shift_within_documents)
     tokens = TOKENS[:-1]
     unsplit, parts = model.token_losses(tokens, TOKENS[1:]), []
     for part in (slice(0, 6), slice(6, 16)):
@@ -202,14 +203,14 @@ def test_grown_windows_have_the_published_frequencies_and_scales() -> None:
 def test_published_config_has_the_published_counts() -> None:
     config = compose_config(["model=speedrun"]).model
     assert isinstance(config, SpeedrunConfig)
-    sizes = {name: math.prod(shape) for name, shape in speedrun_layout.parameter_shapes(config).items()}
+    sizes = {name: math.prod(shape) for name, shape in layout.parameter_shapes(config).items()}
     assert (sizes["qk_bank"], sizes["vo_bank"], sizes["mlp_bank"]) == (8_257_536, 8_257_536, 51_904_512)
     assert (sizes["lm_head"], sizes["value_embeds"]) == (38_633_472, 154_533_888)
     assert (accounting.num_parameters(config), accounting.num_non_embedding_parameters(config)) == (
         261_799_411,
         68_632_051,
     )
-    assert speedrun_layout.matmul_macs_per_token(config) == 98_806_656
+    assert layout.matmul_macs_per_token(config) == 98_806_656
     model = Speedrun(config, attention="auto", loss="plain", device="meta")
     assert {name: p.numel() for name, p in model.named_parameters()} == sizes
     assert {name: math.prod(model.get_parameter(name).shape[:-2]) for name in model.banks} == {
@@ -231,7 +232,7 @@ def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
     mode: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = golden_model()
-    length = 14 * speedrun_layout.receptive_field(model.config) + 1
+    length = 14 * layout.receptive_field(model.config) + 1
     tokens = torch.randint(BEGIN, (2, length), generator=torch.Generator().manual_seed(0))
     tokens[1, ::37] = BEGIN  # the other row is one document
     hidden, lengths = model.hidden, []

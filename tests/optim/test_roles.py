@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from llama_c4.config.compose import compose_config
-from llama_c4.model.speedrun import Speedrun
+from llama_c4.model.speedrun.model import Speedrun
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.roles import describe_parameters
 from tests.optim.cases import optim_config, step

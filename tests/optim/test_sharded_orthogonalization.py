@@ -14,7 +14,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.combined import CombinedOptimizer
 from llama_c4.optim.matrix_optimizer import shard_orthogonalization
 from llama_c4.optim.sharded_orthogonalization import assign_matrices
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from tests.optim.cases import optim_config, step
 from tests.tiny_llama import tiny_llama
 from tests.tiny_speedrun import tiny_speedrun

@@ -18,8 +18,8 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.checkpoint.format import to_plain
 from llama_c4.optim.state_encoding import KIND, StateCodec, UnsupportedState
+from llama_c4.storage.checkpoint.format import to_plain
 
 CALLS: list[str] = []
 PARAMETER = torch.nn.Parameter(torch.zeros(2))

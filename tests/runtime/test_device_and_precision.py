@@ -20,7 +20,7 @@ from llama_c4.log import log_once
 from llama_c4.runtime import device_and_precision
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.process_state import restore_process_state
 from tests.tiny_training import tiny_runtime

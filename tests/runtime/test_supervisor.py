@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from llama_c4.runtime import supervisor
+from llama_c4.runtime.distributed import supervisor
 
 pytestmark = pytest.mark.slow
 

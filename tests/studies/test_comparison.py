@@ -8,8 +8,8 @@ import pytest
 
 from llama_c4.commands.main import main
 from tests.fake_runs import always_nan, healthy, write_run
-from tests.stats.published import COSINE, WSD
 from tests.studies.fake_studies import write_study
+from tests.studies.stats.published import COSINE, WSD
 
 
 def write_table(

@@ -15,8 +15,8 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
-from llama_c4.results.run_summary import read_run, scan
 from llama_c4.studies.optima import estimate_optima
+from llama_c4.studies.results.run_summary import read_run, scan
 from llama_c4.studies.study import Study
 from tests.fake_runs import write_run
 

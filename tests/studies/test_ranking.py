@@ -9,19 +9,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.report.seed_table import render_seed_table
-from llama_c4.results.final_losses import group_by_recipe
-from llama_c4.results.run_summary import scan
-from llama_c4.stats.seed_variance import estimate_pooled_variance
 from llama_c4.studies.ranking import (
     format_gap_to_best,
     format_list,
     format_loss_with_ci,
     summarize_ranking,
 )
+from llama_c4.studies.report.seed_table import render_seed_table
+from llama_c4.studies.results.final_losses import group_by_recipe
+from llama_c4.studies.results.run_summary import scan
+from llama_c4.studies.stats.seed_variance import estimate_pooled_variance
 from llama_c4.studies.study import Study, share_noise
 from tests.fake_runs import healthy, write_run
-from tests.stats.published import COSINE
+from tests.studies.stats.published import COSINE
 
 AT_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
 ONE_SEED = {name: {42: runs[42]} for name, runs in AT_80.items()}

@@ -12,11 +12,11 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.stats.seed_variance import estimate_moderated_variance
 from llama_c4.studies.diagnostics import find_outliers
+from llama_c4.studies.stats.seed_variance import estimate_moderated_variance
 from llama_c4.studies.study import Study
-from tests.stats.published import WSD
 from tests.studies.fake_studies import write_study
+from tests.studies.stats.published import WSD
 
 A = dict(enumerate([3.501, 3.499, 3.502, 3.498, 3.504], 1))
 B = dict(enumerate([3.503, 3.511, 3.509, 3.512, 3.510], 5))

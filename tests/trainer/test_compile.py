@@ -11,8 +11,8 @@ from torch import Tensor
 from torch._inductor.exc import InductorError
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.profiling.interleave import classify_failure
 from llama_c4.runtime.compilation import compile_for_shape
+from llama_c4.tools.profiling.interleave import classify_failure
 from llama_c4.trainer.sync import SyncEngine
 from tests.compiler import needs_compiler
 from tests.tiny_training import TinyModel, TinyStream, bitwise_equal, tiny_engine, tiny_plan, weights

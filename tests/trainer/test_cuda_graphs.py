@@ -30,10 +30,10 @@ from llama_c4.trainer.cuda_graphs import (
     GraphedSyncEngine,
     capture_cuda_graph,
 )
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.lanes import Lane
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress, Update
 from tests.end_to_end.runs import assert_same

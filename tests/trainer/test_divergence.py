@@ -15,10 +15,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.data.batch import Batch
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress
-from tests.metrics.runs import MiniLogger
+from tests.storage.metrics.runs import MiniLogger
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, weights

@@ -29,7 +29,7 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.loading.rank_stream import RankStream
 from llama_c4.run.build import build_engine
 from llama_c4.run.extensions import build_callback_runner
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import StopRequest
 from llama_c4.trainer import gradient_reducer
 from llama_c4.trainer.callback import TrainingContext

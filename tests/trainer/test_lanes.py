@@ -10,8 +10,8 @@ import torch
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.lanes import Lane
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at

@@ -14,8 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.data.batch import IGNORE_INDEX, Batch
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Engine
-from llama_c4.trainer.packed import PackedEngine
 from tests.compiler import needs_compiler
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
@@ -75,7 +75,7 @@ def test_updates_match_reference(scheme: str, name: str, n: int) -> None:
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("n", [2, 4])
 def test_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) -> None:
-    from llama_c4.topology.graphs import build_topology
+    from llama_c4.trainer.decentralized.graphs import build_topology
 
     config = packed_config(name, n, scheme=scheme)
     model = packed_llama(n, seed=list(range(n)))

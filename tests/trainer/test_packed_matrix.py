@@ -16,7 +16,7 @@ from llama_c4.model.llama import Llama, build_model
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.trainer.cuda_graphs import GraphedPackedEngine
-from llama_c4.trainer.packed import PackedEngine
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from tests.optim.cases import optim_config
 from tests.tiny_llama import llama_config
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at

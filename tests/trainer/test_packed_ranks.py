@@ -17,13 +17,13 @@ from llama_c4.data.batch import Batch
 from llama_c4.model.arena import Arena
 from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
-from llama_c4.topology import gossip_mixing
-from llama_c4.topology.graphs import TOPOLOGIES, build_topology
-from llama_c4.topology.outer_step import MixingSchedule
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.trainer.checks import RanksOutOfSync
-from llama_c4.trainer.packed import PackedEngine
-from llama_c4.trainer.packed_ranks import DistributedPackedEngine
+from llama_c4.trainer.decentralized import gossip_mixing
+from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, build_topology
+from llama_c4.trainer.decentralized.outer_step import MixingSchedule
+from llama_c4.trainer.decentralized.packed import PackedEngine
+from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
 from tests.tiny_llama import tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_llama, update_at
 from tests.tiny_training import T, adamw, tiny_runtime

@@ -23,7 +23,12 @@ import numpy as np
 from safetensors.torch import save
 from torch import Tensor
 
-from llama_c4.checkpoint.paths import (
+from llama_c4.config.errors import TrainingError
+from llama_c4.dynamics.objective import ProbeSet
+from llama_c4.dynamics.probe_files import save_probe_set
+from llama_c4.dynamics.recording.units import UNITS
+from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, make_folder, remove_temp_files
+from llama_c4.storage.checkpoint.paths import (
     ARRAYS_FOLDER,
     GRADIENTS_FOLDER,
     SCALARS_FILE,
@@ -31,13 +36,8 @@ from llama_c4.checkpoint.paths import (
     UNITS_FILE,
     UPDATES_FOLDER,
 )
-from llama_c4.config.errors import TrainingError
-from llama_c4.dynamics.objective import ProbeSet
-from llama_c4.dynamics.probe_files import save_probe_set
-from llama_c4.dynamics.recording.units import UNITS
-from llama_c4.metrics.records import Record, from_line
-from llama_c4.metrics.sinks import JsonlSink
-from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, make_folder, remove_temp_files
+from llama_c4.storage.metrics.records import Record, from_line
+from llama_c4.storage.metrics.sinks import JsonlSink
 
 FOLDERS = (ARRAYS_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 

@@ -22,7 +22,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.paths import GRADIENTS_FOLDER, UPDATES_FOLDER
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import DynamicsConfig
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
@@ -53,11 +52,12 @@ from llama_c4.dynamics.recording.second_order import (
     measure_spectrum,
 )
 from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient, swap_weights
-from llama_c4.metrics.records import Record
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import set_lr
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_modes import preserve_state
+from llama_c4.storage.checkpoint.paths import GRADIENTS_FOLDER, UPDATES_FOLDER
+from llama_c4.storage.metrics.records import Record
 from llama_c4.training_plan import Progress, Update
 
 STATISTICS: dict[str, Statistic] = {

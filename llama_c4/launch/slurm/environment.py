@@ -14,7 +14,7 @@ from typing import Any, cast
 from llama_c4.launch.allocation import find_temporary_cache_variables
 from llama_c4.launch.settings.schema import TOTAL_GPUS, LaunchConfig
 from llama_c4.launch.slurm.sbatch import build_options
-from llama_c4.runtime.torchrun_env import TORCHRUN_ENV_VARS
+from llama_c4.runtime.distributed.torchrun_env import TORCHRUN_ENV_VARS
 
 CONTROLLER_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER")
 """Variables that locate the SLURM controller."""

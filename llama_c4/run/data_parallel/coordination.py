@@ -10,7 +10,7 @@ from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.run.build import Engine
 from llama_c4.run.data_parallel.handshake import compare_weights
 from llama_c4.run.trunk_rules import describe_trunk
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.trainer.engine import Probe, Record
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Progress, Update

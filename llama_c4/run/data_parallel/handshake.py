@@ -18,7 +18,7 @@ from llama_c4.run.code_changes import list_training_digests
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.trunk_rules import hash_package
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.distributed.ranks import Ranks
 
 SHARED_SETTINGS = (
     *("evaluation.", "dynamics.", "training.micro_batch_size", "training.share_trunk", "logging.log_every"),

@@ -26,7 +26,6 @@ from hydra._internal.callbacks import Callbacks
 from hydra.core.utils import JobReturn, JobStatus
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
 from llama_c4.config.schema import RunConfig
@@ -44,7 +43,8 @@ from llama_c4.run.hydra.settings import (
     read_logging,
 )
 from llama_c4.run.state import read_loss
-from llama_c4.runtime.torchrun_env import override_environment, read_rank_info, share_startup_errors
+from llama_c4.runtime.distributed.torchrun_env import override_environment, read_rank_info, share_startup_errors
+from llama_c4.storage.checkpoint.run_folder import read_status
 
 __all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "run_hydra_job"]
 

@@ -15,8 +15,6 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.checkpoint.origin import ORIGIN_FILE, Origin, SourceKind, find_runs_from
-from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.config.compose import restore_config
 from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
 from llama_c4.config.composition.interpolation import resolve_settings
@@ -30,6 +28,8 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.run.sources.read import read_source
 from llama_c4.run.sources.rules import check_source_fits
+from llama_c4.storage.checkpoint.origin import ORIGIN_FILE, Origin, SourceKind, find_runs_from
+from llama_c4.storage.checkpoint.paths import list_checkpoints
 
 _BRANCH_GROUPS = (
     "model", "optim", "lr_schedule", "data", "topology", "trainer", "training", "evaluation", "dynamics", "runtime",

@@ -13,8 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.checkpoint.paths import CHECKSUMS_FILE, PUBLISHED_ANALYSES, TOKENIZER_FILE, list_checkpoints
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
@@ -23,12 +21,9 @@ from llama_c4.config.workers import check_model_selection
 from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
-from llama_c4.published.dataset_card import DatasetCard, format_run_section, write_analyses_card, write_card
-from llama_c4.published.layout import copy_run, format_checksum_line, write_checksums
-from llama_c4.results.run_summary import find_run_folders
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
-from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
+from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
 from llama_c4.runtime.atomic_io import (
     atomic_folder,
     atomic_write_files,
@@ -37,6 +32,11 @@ from llama_c4.runtime.atomic_io import (
     sync_file,
 )
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
+from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, PUBLISHED_ANALYSES, TOKENIZER_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.weights import load_weights
+from llama_c4.studies.published.dataset_card import DatasetCard, format_run_section, write_analyses_card, write_card
+from llama_c4.studies.published.layout import copy_run, format_checksum_line, write_checksums
+from llama_c4.studies.results.run_summary import find_run_folders
 
 logger = get_logger(__name__)
 

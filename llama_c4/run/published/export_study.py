@@ -18,12 +18,12 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import escape_markdown
-from llama_c4.metrics.records import to_line
-from llama_c4.published.dataset_card import format_card_header
-from llama_c4.results.labels import find_differing_keys
-from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.run.published.export_run import create_dataset_export
+from llama_c4.storage.metrics.records import to_line
+from llama_c4.studies.published.dataset_card import format_card_header
 from llama_c4.studies.recipes import build_recipe_rows
+from llama_c4.studies.results.labels import find_differing_keys
+from llama_c4.studies.results.run_summary import RunSummary, scan
 
 README_TEMPLATE = """{header}
 {count} training runs of llama_c4.

@@ -12,20 +12,20 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from llama_c4 import __version__
-from llama_c4.checkpoint.format import write_checkpoint
-from llama_c4.checkpoint.header import CheckpointHeader
-from llama_c4.checkpoint.huggingface import read_weights_file
-from llama_c4.checkpoint.paths import get_final_path
-from llama_c4.checkpoint.rebuild_weights import remove_padding
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
-from llama_c4.model.speedrun_layout import parameter_shapes
-from llama_c4.published.linked_folder import is_foreign
-from llama_c4.published.readers.files import RunFiles
-from llama_c4.published.readers.nanogpt_fullbatch import check_architecture
+from llama_c4.model.speedrun.layout import parameter_shapes
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.storage.checkpoint.format import write_checkpoint
+from llama_c4.storage.checkpoint.header import CheckpointHeader
+from llama_c4.storage.checkpoint.huggingface import read_weights_file
+from llama_c4.storage.checkpoint.paths import get_final_path
+from llama_c4.storage.checkpoint.rebuild_weights import remove_padding
+from llama_c4.studies.published.linked_folder import is_foreign
+from llama_c4.studies.published.readers.files import RunFiles
+from llama_c4.studies.published.readers.nanogpt_fullbatch import check_architecture
 
 FOREIGN_OVERRIDES = ["experiment=speedrun_full_batch"]
 """Overrides that reproduce the config of the published shawnghu/nanogpt-fullbatch runs."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import TRUNK_FILE
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.run.sources.read import Source
 from llama_c4.run.sources.rules import find_branch_update
+from llama_c4.storage.checkpoint.paths import TRUNK_FILE
 from llama_c4.training_plan import TrainingPlan
 
 _MIN_JUMP = 1.05

@@ -13,11 +13,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.format import read_checkpoint
-from llama_c4.checkpoint.origin import Origin, SourceKind, read_origin
-from llama_c4.checkpoint.paths import STATE_FILE, TOKENIZER_FILE, find_run_folder
-from llama_c4.checkpoint.run_folder import read_status
-from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
@@ -27,9 +22,14 @@ from llama_c4.config.schema import PackedConfig, RunConfig, TextConfig
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.estimate import build_plan_without_schedule_checks
-from llama_c4.run.inference import read_model
-from llama_c4.run.pretrained import PretrainedWeights
+from llama_c4.run.loading.inference import read_model
+from llama_c4.run.loading.pretrained import PretrainedWeights
 from llama_c4.run.published.import_run import resolve_weights_path
+from llama_c4.storage.checkpoint.format import read_checkpoint
+from llama_c4.storage.checkpoint.origin import Origin, SourceKind, read_origin
+from llama_c4.storage.checkpoint.paths import STATE_FILE, TOKENIZER_FILE, find_run_folder
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
 
 _NOT_A_CHECKPOINT = (
     "it has weights, but no optimizer state or data position. Use training.init_from, or branch from a run folder, its "

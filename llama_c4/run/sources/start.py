@@ -13,11 +13,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.conventions import Conventions
-from llama_c4.checkpoint.header import BUDGET_KEYS
-from llama_c4.checkpoint.origin import find_runs_from, get_source
-from llama_c4.checkpoint.paths import TOKENIZER_FILE
-from llama_c4.checkpoint.weights import StoredWeights
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
 from llama_c4.config.overrides.from_config import format_override
@@ -33,15 +28,20 @@ from llama_c4.optim.group_lrs import LR_FACTOR
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_run_plan, is_mid_round
-from llama_c4.run.model_tokenizer import find_tokenizer
-from llama_c4.run.pretrained import PretrainedWeights, find_conventions
+from llama_c4.run.loading.model_tokenizer import find_tokenizer
+from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions
 from llama_c4.run.probes import Trainable
 from llama_c4.run.sources.lr_jump import describe_lr_jump
 from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
+from llama_c4.storage.checkpoint.conventions import Conventions
+from llama_c4.storage.checkpoint.header import BUDGET_KEYS
+from llama_c4.storage.checkpoint.origin import find_runs_from, get_source
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
+from llama_c4.storage.checkpoint.weights import StoredWeights
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.optimizer_step import SingleModelEngine
-from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
 
 logger = get_logger(__name__)

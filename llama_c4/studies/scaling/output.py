@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from llama_c4.metrics.formatting import escape_control_characters, format_compact
+from llama_c4.storage.metrics.formatting import escape_control_characters, format_compact
 from llama_c4.studies.scaling.prediction import Prediction, Score, format_grid
 from llama_c4.studies.scaling.records import ScoredRecord
 

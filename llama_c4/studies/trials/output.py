@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from llama_c4.config.formatting import format_count
-from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule
-from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule
+from llama_c4.studies.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule
+from llama_c4.studies.stats.sequential_test import Decision, GainTest, SequentialRule
 from llama_c4.studies.table_formats import Cell, Number, Table
 from llama_c4.studies.trials.history import BaselineRecord
 

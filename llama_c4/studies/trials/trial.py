@@ -18,14 +18,19 @@ from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
-from llama_c4.metrics.formatting import escape_control_characters
-from llama_c4.results.code_versions import list_version_warnings
-from llama_c4.results.corpus import group_by_corpus
-from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe, list_pooling_warnings
-from llama_c4.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
-from llama_c4.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
-from llama_c4.stats.seed_variance import SeedVariance, estimate_pooled_variance
-from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
+from llama_c4.storage.metrics.formatting import escape_control_characters
+from llama_c4.studies.results.code_versions import list_version_warnings
+from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.results.final_losses import (
+    find_recipes_near,
+    get_final_loss,
+    group_by_recipe,
+    list_pooling_warnings,
+)
+from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
+from llama_c4.studies.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
+from llama_c4.studies.stats.seed_variance import SeedVariance, estimate_pooled_variance
+from llama_c4.studies.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
 from llama_c4.studies.trials.history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
 from llama_c4.studies.trials.output import (
     RECOMMENDED_BASELINE_RUNS,

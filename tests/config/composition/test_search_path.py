@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 import llama_c4
-from llama_c4.campaign.candidates import compose_candidates
-from llama_c4.campaign.definition import find_and_load_definition
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import expand_sweep, plan_sweep
+from llama_c4.launch.campaign.candidates import compose_candidates
+from llama_c4.launch.campaign.definition import find_and_load_definition
 from llama_c4.launch.sweeps.sweep import read_sweep
 
 ROOT = Path(__file__).resolve().parents[3]

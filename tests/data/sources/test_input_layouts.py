@@ -16,7 +16,6 @@ import pyarrow
 import pytest
 from pyarrow import ipc
 
-from llama_c4.api.preparation import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data import split_overlap
@@ -28,6 +27,7 @@ from llama_c4.data.provenance import PROVENANCE_FILE, read_provenance
 from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.run.data_checks import open_run_inputs
+from llama_c4.run.preparation import run_preparation
 from tests.data.small_corpus import documents_of
 
 Capture = pytest.CaptureFixture[str]

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from llama_c4.api.preparation import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.local_corpus import FilesCorpus
+from llama_c4.run.preparation import run_preparation
 
 SMALL = [
     "model=tiny", "model.vocab_size=280", "model.context_length=16", "data=files", "data.prepare_processes=1",

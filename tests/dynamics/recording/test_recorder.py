@@ -17,8 +17,8 @@ from llama_c4.dynamics.recording import progress as measurement_progress
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.dynamics.recording.files import DynamicsFiles
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
-from llama_c4.metrics.records import from_line
 from llama_c4.runtime.seeding import get_rng_state
+from llama_c4.storage.metrics.records import from_line
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
 from tests.dynamics.cases import ragged_set

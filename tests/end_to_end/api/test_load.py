@@ -12,12 +12,12 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.data.cache import TokenCache
-from llama_c4.run.inference import LoadedRun, load
+from llama_c4.run.loading.inference import LoadedRun, load
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.conftest import micro_overrides, text_overrides
 
 EPOCHS = ["training.total_tokens=512", "training.epoch_tokens=512"]

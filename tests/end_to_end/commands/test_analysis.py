@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from llama_c4.analysis.epoch_data import open_epoch
-from llama_c4.checkpoint.weights import load_optimizer, load_weights
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
@@ -22,12 +21,13 @@ from llama_c4.data.batch import Batch
 from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_files import load_probe_set, save_probe_set
-from llama_c4.metrics.records import from_line
 from llama_c4.run.build import build_run_model, build_training_stream
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.train import run_training
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.checkpoint.weights import load_optimizer, load_weights
+from llama_c4.storage.metrics.records import from_line
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides
 from tests.end_to_end.runs import records

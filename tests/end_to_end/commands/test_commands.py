@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import load_config
 from llama_c4.data.preparation import progress
 from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
 MEASURED = ("loss", "perplexity", "bits_per_byte", "num_targets")

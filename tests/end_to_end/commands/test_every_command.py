@@ -9,12 +9,12 @@ import yaml
 
 from llama_c4.commands.main import COMMANDS, main
 from llama_c4.config.compose import compose_config
-from llama_c4.profiling import preset, throughput
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.hardware.memory import read_total_memory
+from llama_c4.tools.profiling import preset, throughput
 from tests.end_to_end.conftest import DATA, SHAPE, text_overrides
 from tests.fake_runs import write_run
-from tests.profiling.conftest import _forks
+from tests.tools.profiling.conftest import _forks
 
 __all__ = ["_forks"]  # autouse fixture
 

@@ -11,11 +11,11 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.profiling.records import BENCHMARKS_FILE, add_record
 from llama_c4.run.build import check_tuning, describe_tuning_setup
 from llama_c4.run.estimate import describe_workload
 from llama_c4.runtime.device_and_precision import build_runtime
-from tests.campaign.slots import write_run
+from llama_c4.tools.profiling.records import BENCHMARKS_FILE, add_record
+from tests.launch.campaign.slots import write_run
 
 
 def test_valid_run_prints_its_estimate_and_writes_nothing(

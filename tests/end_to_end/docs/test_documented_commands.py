@@ -20,10 +20,6 @@ import pytest
 import yaml
 
 from llama_c4.analysis.settings import ANALYSIS_GROUP, ANALYSIS_KEYS, parse_analysis_config, parse_at
-from llama_c4.campaign.candidates import compose_candidates
-from llama_c4.campaign.definition import load_definition
-from llama_c4.campaign.driver import build_stages
-from llama_c4.campaign.resources import configure_campaign
 from llama_c4.commands.command import read_job_settings, split_paths_and_overrides
 from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.generate import GENERATION_KEYS
@@ -31,6 +27,10 @@ from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.validation.exclusive_keys import is_on_hub
+from llama_c4.launch.campaign.candidates import compose_candidates
+from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.launch.campaign.driver import build_stages
+from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
 from tests.end_to_end.docs.test_documentation import DOCUMENTS, commands
@@ -191,7 +191,7 @@ def test_unexecuted_commands_are_valid(document: str, command: str, run: Path) -
         "llama-c4 evaluate outputs/RUN optim.lr=1",
         "llama-c4 evaluate outputs/RUN --batch 4",
         "llama-c4 train --resume outputs/demo optim.typo=1",
-        "python -m llama_c4.benchmark.peers --size 20m",
+        "python -m llama_c4.tools.benchmark.peers --size 20m",
         "make no-such-target",
         "pip install torch --indexes https://download.pytorch.org/whl/cpu",
         "rm outputs",

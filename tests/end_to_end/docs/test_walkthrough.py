@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import load_config
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
 from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.data.small_corpus import EOS, write_corpus
 from tests.end_to_end.conftest import ROOT, SHAPE, quiet_environment
 from tests.end_to_end.docs.test_documentation import commands

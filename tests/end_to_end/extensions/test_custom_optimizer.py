@@ -11,8 +11,6 @@ import torch
 from safetensors.torch import load_file
 
 import llama_c4
-from llama_c4.checkpoint.rebuild_weights import rebuild_weights
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config
@@ -20,6 +18,8 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.run.checks import check_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.atomic_io import read_json
+from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.tiny_training import bitwise_equal
 

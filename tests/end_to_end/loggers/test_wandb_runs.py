@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.metrics.wandb import process as wandb_process
-from llama_c4.metrics.wandb.sink import WandbSink, rebuild_wandb
 from llama_c4.run.train import run_training
+from llama_c4.storage.metrics.wandb import process as wandb_process
+from llama_c4.storage.metrics.wandb.sink import WandbSink, rebuild_wandb
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.runs import StopAt, records
 from tests.launch.stages import wait_until
-from tests.metrics.wandb.files import pieces
-from tests.metrics.wandb.server import WandbServer
 from tests.processes import children, command
+from tests.storage.metrics.wandb.files import pieces
+from tests.storage.metrics.wandb.server import WandbServer
 
 pytest.importorskip("wandb")
 BUILTIN_KEYS = ("global_step", "_step", "_runtime", "_timestamp")

@@ -17,15 +17,15 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.metrics.wandb.sink import WandbSink
 from llama_c4.run import wandb_agent
 from llama_c4.run.train import run_training
 from llama_c4.runtime.folder_lock import FolderLock
+from llama_c4.storage.metrics.wandb.sink import WandbSink
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import StopAt
 from tests.launch.stages import wait_until
-from tests.metrics.wandb.files import whole_piece
-from tests.metrics.wandb.test_run_identity import set_variables
+from tests.storage.metrics.wandb.files import whole_piece
+from tests.storage.metrics.wandb.test_run_identity import set_variables
 
 pytest.importorskip("wandb")
 pytestmark = pytest.mark.slow

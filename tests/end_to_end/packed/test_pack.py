@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import compose_config
 from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
 from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.folder_lock import FolderLock
-from llama_c4.trainer.packed import PackedEngine
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.trainer.decentralized.packed import PackedEngine
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 

@@ -13,9 +13,9 @@ import pytest
 import safetensors.torch
 import torch
 
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
 

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.train import train_main
-from llama_c4.metrics.console import render_bar
-from llama_c4.metrics.records import from_line
+from llama_c4.storage.checkpoint.weights import load_weights
+from llama_c4.storage.metrics.console import render_bar
+from llama_c4.storage.metrics.records import from_line
 from llama_c4.training_plan import TrainingPlan
 from tests.compiler import needs_compiler
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
-from tests.metrics.wandb.files import whole_piece
+from tests.storage.metrics.wandb.files import whole_piece
 
 SEPARATE_4 = [*IDENTITY, "topology.num_workers=4", "topology.streams=separate", "runtime.seed=[42,5,42,7]"]
 

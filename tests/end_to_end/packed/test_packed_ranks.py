@@ -16,13 +16,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DivergedError
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.run.train import run_training
-from llama_c4.runtime.distributed import Ranks
-from llama_c4.trainer.packed_ranks import DistributedPackedEngine
+from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
 from tests.end_to_end.conftest import quiet_environment
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, packed_overrides, result, rows, run
 from tests.end_to_end.runs import StopAt, final_parts, records

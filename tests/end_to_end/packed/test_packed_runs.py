@@ -14,13 +14,13 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import load_config
 from llama_c4.model.llama import Llama
 from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from llama_c4.checkpoint.huggingface import export_hugging_face
 from llama_c4.model.llama import build_llama_config, build_model
+from llama_c4.storage.checkpoint.huggingface import export_hugging_face
 from tests.data.small_corpus import EOS, tokenizer
 
 COMMIT = "c0ffee" * 6 + "0123"

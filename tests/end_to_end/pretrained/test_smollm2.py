@@ -27,7 +27,7 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.sampling import Sampling
-from llama_c4.run.inference import LoadedRun
+from llama_c4.run.loading.inference import LoadedRun
 
 pytestmark = pytest.mark.slow
 
@@ -119,7 +119,7 @@ def test_evaluate_on_a_cache(name: str, shared: Path, tmp_path: Path, capsys: py
 def test_loading_needs_at_most_twice_the_float32_size(name: str) -> None:
     code = f"""
 import re
-from llama_c4.run.inference import load
+from llama_c4.run.loading.inference import load
 def read_kib(key):
     return int(re.search(key + r":\\s*(\\d+)", open("/proc/self/status").read())[1])
 before = read_kib("VmRSS")

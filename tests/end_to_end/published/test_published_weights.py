@@ -11,18 +11,18 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.checkpoint.rebuild_weights import read_next_update
-from llama_c4.checkpoint.weights import Weights
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
-from llama_c4.run import model_tokenizer
 from llama_c4.run.build import build_run_model
-from llama_c4.run.inference import load
+from llama_c4.run.loading import model_tokenizer
+from llama_c4.run.loading.inference import load
 from llama_c4.run.published import import_weights
 from llama_c4.run.published.import_run import resolve_published_run
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.checkpoint.rebuild_weights import read_next_update
+from llama_c4.storage.checkpoint.weights import Weights
 
 SMALL = ["model=speedrun_tiny", "data=sample_rows", "runtime=cpu"]
 

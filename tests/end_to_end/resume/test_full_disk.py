@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from llama_c4.checkpoint.format import verify_checkpoint
-from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.report.plotting import render
-from llama_c4.results.run_summary import LIVE_STATES
+from llama_c4.storage.checkpoint.format import verify_checkpoint
+from llama_c4.storage.checkpoint.paths import list_checkpoints
+from llama_c4.studies.report.plotting import render
+from llama_c4.studies.results.run_summary import LIVE_STATES
 from tests.data.small_corpus import write_corpus
 from tests.end_to_end.conftest import ROOT, Command, micro_overrides, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records

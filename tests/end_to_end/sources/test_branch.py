@@ -10,14 +10,14 @@ import pytest
 import torch
 
 import llama_c4
-from llama_c4.checkpoint.origin import read_origin
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
+from llama_c4.storage.checkpoint.origin import read_origin
+from llama_c4.storage.checkpoint.run_folder import read_status
 from tests import custom_models
 from tests.end_to_end.conftest import Command, Start
 from tests.end_to_end.packed.runs import GOSSIP, SEPARATE, packed_overrides

@@ -14,7 +14,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError
-from llama_c4.run.inference import open_run
+from llama_c4.run.loading.inference import open_run
 from tests.data.small_corpus import EOS
 from tests.end_to_end.pretrained.conftest import Hub, edit_json, folder, hub  # noqa: F401 - fixtures
 from tests.end_to_end.pretrained.test_hub_names import QUICK
@@ -96,7 +96,7 @@ def test_descendants_and_their_exports_keep_the_conventions(chat_model: Path, ca
     assert (model.config.max_position_embeddings, model.generation_config.temperature) == (64, 0.6)
 
     pytest.importorskip("lm_eval")
-    from llama_c4.tasks.harness_model import HarnessModel
+    from llama_c4.analysis.tasks.harness_model import HarnessModel
 
     expected = transformers.AutoTokenizer.from_pretrained("hf")(TEXTS[1]).input_ids
     assert HarnessModel(llama_c4.load(last)).tok_encode(TEXTS[1]) == expected and expected[0] == BOS

@@ -13,9 +13,9 @@ import yaml
 from llama_c4.commands.main import main
 from llama_c4.config.compose import load_config
 from llama_c4.launch.sweeps.sweep import read_sweep
-from tests.campaign.slots import write_run
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.sweeps.test_sweep import UNSTABLE
+from tests.launch.campaign.slots import write_run
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import row
 from tests.launch.stages import wait_until

@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.run.data_parallel import spawn
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.supervisor import _is_suspended
+from llama_c4.runtime.distributed.supervisor import _is_suspended
+from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.trainer import optimizer_step
 from tests.end_to_end.conftest import ROOT, Command, Start, quiet_environment, text_overrides
 from tests.end_to_end.runs import final_parts, records

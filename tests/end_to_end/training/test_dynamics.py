@@ -17,9 +17,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.dynamics.probe_files import load_probe_set
 from llama_c4.dynamics.recording.files import DynamicsFiles
-from llama_c4.metrics.records import from_line
-from llama_c4.report.html import write_report
 from llama_c4.run.train import run_training
+from llama_c4.storage.metrics.records import from_line
+from llama_c4.studies.report.html import write_report
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 
 SHORT = ["training.total_tokens=336", "training.epoch_tokens=280", "evaluation.full_at_end=false"]

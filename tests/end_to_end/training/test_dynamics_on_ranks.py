@@ -15,9 +15,9 @@ from safetensors.torch import load_file
 from llama_c4.config.compose import compose_config
 from llama_c4.dynamics.recording import second_order
 from llama_c4.dynamics.recording.progress import MeasurementProgress
-from llama_c4.metrics.records import from_line
 from llama_c4.run.train import run_training
-from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
+from llama_c4.storage.metrics.records import from_line
 from llama_c4.trainer.full_batch import FullBatchEngine
 from tests.custom_models import FULL_BATCH, select
 from tests.end_to_end.runs import StopAt, final_parts

@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from llama_c4.analysis.recorded_loss import check_recorded_loss
-from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
@@ -26,6 +25,7 @@ from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.train import run_training
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.conftest import Start
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 

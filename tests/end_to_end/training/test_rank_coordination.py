@@ -20,15 +20,16 @@ import torch
 import torch.distributed as dist
 
 import llama_c4
-from llama_c4.checkpoint.paths import list_checkpoints
-from llama_c4.checkpoint.run_folder import read_status
-from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import DivergedError, RankLostError
-from llama_c4.runtime import distributed, rendezvous, watchdog
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.distributed import Ranks, init_distributed
+from llama_c4.runtime.distributed import ranks as distributed
+from llama_c4.runtime.distributed import rendezvous, watchdog
+from llama_c4.runtime.distributed.ranks import Ranks, init_distributed
+from llama_c4.storage.checkpoint.paths import list_checkpoints
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.storage.checkpoint.store import CheckpointStore
 from tests.data.small_corpus import write_corpus
 from tests.end_to_end.conftest import ROOT, quiet_environment, text_overrides
 from tests.end_to_end.runs import assert_same

@@ -20,15 +20,16 @@ import torch
 import torch.distributed as dist
 
 import llama_c4
-from llama_c4.checkpoint.components import Components
-from llama_c4.checkpoint.paths import list_checkpoints
-from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import RankError, RankLostError, TrainingError
-from llama_c4.runtime import distributed, supervisor, watchdog
-from llama_c4.runtime.distributed import init_distributed
-from llama_c4.runtime.watchdog import Watchdog
-from llama_c4.topology.exchange import Exchange
+from llama_c4.runtime.distributed import ranks as distributed
+from llama_c4.runtime.distributed import supervisor, watchdog
+from llama_c4.runtime.distributed.ranks import init_distributed
+from llama_c4.runtime.distributed.watchdog import Watchdog
+from llama_c4.storage.checkpoint.components import Components
+from llama_c4.storage.checkpoint.paths import list_checkpoints
+from llama_c4.storage.checkpoint.run_folder import read_status
+from llama_c4.trainer.decentralized.exchange import Exchange
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
 from tests.emulated_gpu import controls

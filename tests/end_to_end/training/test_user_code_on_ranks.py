@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from llama_c4.commands.main import main
-from llama_c4.runtime.watchdog import Watchdog
+from llama_c4.runtime.distributed.watchdog import Watchdog
 from tests.end_to_end.conftest import quiet_environment
 from tests.warm_start import WarmStart
 
@@ -87,6 +87,7 @@ def test_location_of_a_stalled_rank_is_the_caller_of_torch(monkeypatch: pytest.M
     frame = build_frame("torch.distributed.distributed_c10d", "all_reduce", frame)
     dog: Any = SimpleNamespace(_watched_thread=threading.get_ident())
     monkeypatch.setattr(
-        "llama_c4.runtime.watchdog.sys", SimpleNamespace(_current_frames=lambda: {dog._watched_thread: frame})
+        "llama_c4.runtime.distributed.watchdog.sys",
+        SimpleNamespace(_current_frames=lambda: {dog._watched_thread: frame}),
     )
     assert Watchdog._locate(dog) == "on_update_end (torch_callbacks.py:7)"

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.campaign.definition import load_definition
 from llama_c4.config.errors import ConfigError
+from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.sbatch import build_options

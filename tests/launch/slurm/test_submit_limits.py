@@ -14,8 +14,8 @@ from llama_c4.commands.main import main
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm import limits
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.results.run_summary import scan
-from tests.campaign.conftest import real_text
+from llama_c4.studies.results.run_summary import scan
+from tests.launch.campaign.conftest import real_text
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.stages import kinds, make_stage, states, wait_until
 

@@ -9,13 +9,13 @@ from unittest.mock import patch
 
 import pytest
 
-from llama_c4.campaign import commands
-from llama_c4.campaign.candidates import CandidateRun, compose_candidates
-from llama_c4.campaign.definition import parse_definition
-from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import plan_sweep
+from llama_c4.launch.campaign import commands
+from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
+from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.sweeps.cost_forecast import (
     format_forecast,
@@ -25,9 +25,9 @@ from llama_c4.launch.sweeps.cost_forecast import (
 from llama_c4.launch.workload import Workload
 from llama_c4.model.accounting import estimate_memory_bytes
 from llama_c4.run.disk_space import estimate_checkpoint_bytes, estimate_disk_bytes
-from tests.campaign.conftest import published, tree
-from tests.campaign.slots import write_run
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
+from tests.launch.campaign.conftest import published, tree
+from tests.launch.campaign.slots import write_run
 from tests.launch.stages import make_stage
 
 __all__ = ["published", "tree"]  # fixtures

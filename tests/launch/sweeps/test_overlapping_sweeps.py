@@ -14,8 +14,8 @@ from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import jobs_folder
 from llama_c4.launch.sweeps.sweep import run_sweep
 from llama_c4.runtime.folder_lock import FolderLock
-from tests.campaign.slots import write_run
 from tests.config.test_sweep import with_tokens
+from tests.launch.campaign.slots import write_run
 from tests.launch.slurm.test_fake_slurm import fake, record
 from tests.launch.stages import make_stage
 

@@ -15,8 +15,8 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
 from llama_c4.launch.sweeps import sweep
 from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
-from tests.campaign.slots import write_run
 from tests.config.test_sweep import with_tokens
+from tests.launch.campaign.slots import write_run
 
 
 class Valley:

@@ -11,10 +11,10 @@ from torch import Tensor
 from torch.nn.attention import flex_attention
 from torch.nn.attention.flex_attention import BlockMask, create_block_mask, create_mask
 
-from llama_c4.model import speedrun_layers
 from llama_c4.model.llama import build_model
 from llama_c4.model.ops import attention
 from llama_c4.model.ops.attention_masks import build_layer_masks
+from llama_c4.model.speedrun import layers
 from tests.tiny_llama import llama_config
 from tests.tiny_speedrun import tiny_speedrun
 
@@ -89,11 +89,11 @@ def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
 @pytest.mark.usefixtures("_differentiable_on_a_cpu")
 def test_the_speedrun_model_equals_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens, results = documents(1, 300), {}
-    monkeypatch.setattr(speedrun_layers, "build_block_mask", Mock(side_effect=speedrun_layers.build_block_mask))
+    monkeypatch.setattr(layers, "build_block_mask", Mock(side_effect=layers.build_block_mask))
     for name in ("reference", "flex"):
         model = tiny_speedrun(attention=name, document_begin=END, context_length=300, segment_cap=140)
         monkeypatch.setattr(torch.compiler, "is_compiling", lambda name=name: name == "flex")
         loss = model.loss_sum(tokens, tokens.roll(-1))
         results[name] = (loss.detach(), torch.autograd.grad(loss, list(model.parameters())))
-    assert speedrun_layers.build_block_mask.call_count == 3  # once per kind of layer
+    assert layers.build_block_mask.call_count == 3  # once per kind of layer
     torch.testing.assert_close(results["flex"], results["reference"], rtol=1e-11, atol=1e-11)

@@ -11,10 +11,10 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
-from llama_c4.results.run_summary import scan
 from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
+from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.run_table import format_table_lines, format_tsv, list_footnotes
 from llama_c4.studies.study import Study
 from tests.studies.fake_studies import write_study

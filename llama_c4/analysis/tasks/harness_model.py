@@ -1,0 +1,185 @@
+"""Adapt a loaded model to the `LM` interface of lm-evaluation-harness. Importing this module needs the harness."""
+
+from __future__ import annotations
+
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from lm_eval.api.instance import Instance
+from lm_eval.api.model import TemplateLM
+from lm_eval.defaults import DEFAULT_MAX_GEN_TOKS
+from lm_eval.models.utils import normalize_gen_kwargs, postprocess_generated_text
+
+from llama_c4.analysis.tasks.scoring import Scorer, Window, split_windows
+from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.data.preparation.progress import PreparationDisplay
+from llama_c4.model.sampling import Sampling
+from llama_c4.run.loading.inference import LoadedRun
+from llama_c4.runtime.seeding import make_generator
+from llama_c4.runtime.torch_modes import preserve_state
+
+TIE_BREAK = 1e-10
+"""Largest relative change that breaks ties between log-likelihoods; far below the rounding error of float32."""
+_MAX_BATCH_TOKENS = {"cpu": 2048, "cuda": 32768}
+
+
+class HarnessModel(TemplateLM):
+    """A model for `lm_eval.simple_evaluate`; see `llama_c4.load_harness_model` for the arguments.
+
+    Attributes:
+        max_length: The most tokens that the model reads at once.
+        truncated: The texts of the requests that did not fit: (context, continuation), or (prompt,) for generation.
+        num_merged_spaces: Number of texts whose leading space was merged with the one that the tokenizer prepends.
+    """
+
+    def __init__(self, run: LoadedRun, *, batch_size: int | None = None, context_length: int | None = None) -> None:
+        super().__init__()
+        evaluation, limit = run.config.evaluation, run.config.model.context_length
+        validation_length = evaluation.context_length or limit
+        self.run, self._device = run, run.runtime.device
+        self.max_length = context_length or (limit if run.is_foreign else validation_length)
+        self.truncated: set[tuple[str, ...]] = set()
+        self.num_merged_spaces = 0
+        self._encoder = run.prompt_encoder
+        self._encode = (self._encoder or run.tokenizer).encode
+        self._doubles_leading_space = _doubles_leading_space(self._encode)
+        self._rng = make_generator(0, "tasks")
+        self._scorer = Scorer(
+            model=run.language_model,
+            runtime=run.runtime,
+            batch_size=batch_size,
+            batch_tokens=min(evaluation.batch_size * validation_length, _MAX_BATCH_TOKENS[run.runtime.device.type]),
+        )
+
+    @property
+    def eot_token_id(self) -> int:
+        return self.run.tokenizer.eos_id
+
+    @property
+    def prefix_token_id(self) -> int:
+        return self.run.bos_id
+
+    def tok_encode(self, string: str, add_special_tokens: bool | None = None, **_: Any) -> list[int]:
+        """Encode a text. Unless `add_special_tokens` is False, start it as the model's texts start.
+
+        The harness starts an answer with a space even if it has no context. As in transformers 5, a tokenizer that
+        prepends a space does not add a second one, which would become a blank token.
+        """
+        if self._doubles_leading_space and string.startswith(" ") and string != " ":
+            string = string[1:]
+            self.num_merged_spaces += 1
+        ids = self._encode(string)
+        if add_special_tokens is False:
+            return ids
+        return [self.run.bos_id, *ids] if self._encoder is None else self._encoder.add_prefix(ids)
+
+    def loglikelihood(self, requests: list[Instance], disable_tqdm: bool = False) -> list[tuple[float, bool]]:
+        """Score continuations, and break ties pseudo-randomly.
+
+        The harness gives a tie to the first choice, which is always the correct one in tasks such as BLiMP. A constant
+        model would get every tied item right.
+        """
+        if empty := next((request for request in requests if not request.args[1]), None):
+            raise DataError(f"{empty.task_name}, item {empty.doc_id}: the answer is empty. Correct the task's data.")
+        results = []
+        for request, (value, is_greedy) in zip(requests, super().loglikelihood(requests, True), strict=True):
+            rng = make_generator(zlib.crc32(repr(request.args).encode()), "tie", request.doc_id or 0, request.idx)
+            value -= TIE_BREAK * (1 + abs(value)) * rng.initial_seed() / 2**63
+            results.append((value, is_greedy))
+            self.cache_hook.add_partial("loglikelihood", request.args, results[-1])
+        return results
+
+    def _loglikelihood_tokens(
+        self, requests: list[tuple[tuple[str, str], list[int], list[int]]], **_: Any
+    ) -> list[tuple[float, bool]]:
+        windows = []
+        for texts, context, continuation in requests:
+            if not continuation:
+                raise DataError(
+                    f"the answer {texts[1]!r} has no token of its own after {texts[0][-40:]!r}, so it cannot be "
+                    "scored. Start the task's answers with a space."
+                )
+            context = context or [self.prefix_token_id]
+            if len(context) + len(continuation) > self.max_length + 1:
+                self.truncated.add(texts)
+            windows.append(split_windows(context, continuation, self.max_length))
+        return self._score(windows)
+
+    def loglikelihood_rolling(self, requests: list[Instance], disable_tqdm: bool = False) -> list[float]:
+        """Score whole texts. The token that starts a text is context, and is not scored."""
+        texts = (self.tok_encode(request.args[0], add_special_tokens=False) for request in requests)
+        results = self._score([split_windows([self.prefix_token_id], text, self.max_length) for text in texts])
+        for request, (value, _) in zip(requests, results, strict=True):
+            self.cache_hook.add_partial("loglikelihood_rolling", request.args, value)
+        return [value for value, _ in results]
+
+    def _score(self, windows_by_request: Sequence[Sequence[Window]]) -> list[tuple[float, bool]]:
+        with preserve_state(self.run.language_model), PreparationDisplay(enabled=True) as display:
+            display.start("tasks")
+            scores = self._scorer.score(
+                [window for windows in windows_by_request for window in windows],
+                lambda done, total: display.update(tokens=done, fraction=done / total),
+            )
+        remaining = iter(scores)
+        parts = (list(islice(remaining, len(windows))) for windows in windows_by_request)
+        return [(sum(value for value, _ in part), all(is_greedy for _, is_greedy in part)) for part in parts]
+
+    def generate_until(self, requests: list[Instance], disable_tqdm: bool = False) -> list[str]:
+        """Continue prompts up to a stop string or an EOS token. Prompts of equal length are batched."""
+        groups = defaultdict(list)
+        for index, request in enumerate(requests):
+            text, options = request.args
+            sampling, stops = _read_generation_options(options, request.task_name)
+            prompt = self.tok_encode(text) or [self.prefix_token_id]
+            wanted = sampling.tokens
+            if wanted >= self.max_length:  # the harness's default of 256 can exceed a small model's whole context
+                tokens = max(self.max_length // 2, self.max_length - len(prompt))
+                sampling = Sampling(tokens=tokens, temperature=sampling.temperature, top_k=sampling.top_k)
+            if len(prompt) + sampling.tokens > self.max_length:
+                self.truncated.add((text,))
+                prompt = prompt[sampling.tokens - self.max_length :]
+            groups[sampling, stops, len(prompt)].append((index, prompt, wanted))
+        texts, decode, done, num_tokens = [""] * len(requests), self.run.tokenizer.decode, 0, 0
+        with preserve_state(self.run.language_model), PreparationDisplay(enabled=True) as display:
+            display.start("tasks")
+            for (sampling, stops, _), members in groups.items():
+
+                def is_finished(tokens: list[int], stops: tuple[str, ...] = stops) -> bool:
+                    return tokens[-1] in self.run.eos_ids or any(map(decode(tokens).__contains__, stops))
+
+                outputs = self._scorer.generate([prompt for _, prompt, _ in members], sampling, self._rng, is_finished)
+                for (index, _, wanted), output in zip(members, outputs, strict=True):
+                    if len(output) < wanted and not is_finished(output):
+                        self.truncated.add(requests[index].args[:1])
+                    text = decode([token for token in output if token not in self.run.eos_ids])
+                    texts[index] = postprocess_generated_text(text, list(stops), None)
+                    self.cache_hook.add_partial("generate_until", requests[index].args, texts[index])
+                    done, num_tokens = done + 1, num_tokens + len(output)
+                    display.update(tokens=num_tokens, fraction=done / len(requests))
+        return texts
+
+
+def _doubles_leading_space(encode: Callable[[str], list[int]]) -> bool:
+    """Check whether a tokenizer prepends a space to every text, even to one that starts with a space, as Llama 2's."""
+    try:
+        return encode("a a") == 2 * encode("a") and encode(" a") != encode("a")
+    except DataError:  # a vocabulary without "a" and without an unknown token
+        return False
+
+
+def _read_generation_options(options: Mapping[str, Any], task: str | None) -> tuple[Sampling, tuple[str, ...]]:
+    """Convert a task's `generation_kwargs` to sampling settings and stop strings."""
+    remaining = dict(normalize_gen_kwargs(dict(options), DEFAULT_MAX_GEN_TOKS))
+    stops, tokens = tuple(filter(None, remaining.pop("until"))), remaining.pop("max_gen_toks")
+    is_sampled, temperature = remaining.pop("do_sample"), remaining.pop("temperature", 1.0)
+    top_k = remaining.pop("top_k", None) or None
+    neutral = {"top_p": 1 if is_sampled else remaining.get("top_p"), "num_beams": 1, "repetition_penalty": 1}
+    if unsupported := [f"{key}={value}" for key, value in remaining.items() if value not in (None, neutral.get(key))]:
+        raise ConfigError(
+            f"{task}: generation_kwargs {', '.join(unsupported)}: not supported. Use only until, max_gen_toks, "
+            "do_sample, temperature and top_k, or export the model and use the harness's hf back end."
+        )
+    return Sampling(tokens=tokens, temperature=float(temperature) if is_sampled else 0.0, top_k=top_k), stops

@@ -1,0 +1,190 @@
+"""Compose and validate every run that a campaign could train, before any job is submitted.
+
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
+(`recipe` in the code) is one combination of the swept values, without the seed. It is not known in advance which
+configurations will be promoted to a later stage, so all possible configurations are composed. This way no job fails on
+an invalid config, and later edits to the YAML files do not affect the jobs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.conf_files import group_choices
+from llama_c4.config.dotted_keys import apply_settings, flatten_keys
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import leaves, to_stored_key
+from llama_c4.config.identity import build_run_label
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import merge_job_errors
+from llama_c4.launch.campaign.paths import runs_folder
+from llama_c4.launch.campaign.promotion import Recipe
+from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.run.checks import check_config
+from llama_c4.run.hydra.description import HydraJob, describe_jobs
+from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.storage.metrics.wandb.environment import read_variable
+
+
+@dataclass(frozen=True, kw_only=True)
+class CandidateRun:
+    """A run that a stage may train, depending on the promotions.
+
+    Attributes:
+        recipe: The swept values, without the seed.
+        config: The run's config, with a run folder inside the campaign's folder.
+        hydra_overrides: The command's overrides of `hydra/launcher` and of Hydra's job settings.
+    """
+
+    recipe: Recipe
+    seed: int
+    overrides: tuple[str, ...]
+    config: RunConfig
+    hydra_overrides: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        return build_run_label(self.config)
+
+    def get_settings(self, keys: tuple[str, ...]) -> dict[str, Any]:
+        """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None."""
+        settings = flatten_keys(dataclasses.asdict(cast("Any", self.config)))
+        return {key: settings.get(to_stored_key(key, settings)) for key in keys}
+
+
+def compose_candidates(
+    definition: CampaignDefinition, folder: Path, *, hydra_overrides: Sequence[str] = ()
+) -> dict[str, list[CandidateRun]]:
+    """Return stage → candidate runs, with the configurations in file order and the seeds varying fastest.
+
+    Args:
+        folder: The campaign's folder.
+        hydra_overrides: See `CandidateRun`. They take part in composition because a launcher file may also set run
+            settings.
+    Raises:
+        ConfigError: Some runs are invalid. An error shared by all runs of a stage is reported once.
+    """
+    candidates: dict[str, list[CandidateRun]] = {}
+    errors: list[str] = []
+    for stage in definition.stages:
+        try:
+            candidates[stage] = compose_stage_candidates(definition, stage, folder, hydra_overrides=hydra_overrides)
+        except ConfigError as error:
+            errors += error.messages
+    if errors:
+        raise ConfigError(*errors)
+    return candidates
+
+
+def compose_stage_candidates(
+    definition: CampaignDefinition, stage: str, folder: Path, *, hydra_overrides: Sequence[str] = ()
+) -> list[CandidateRun]:
+    """Compose the candidate runs of one stage. Raises ConfigError with all errors."""
+    recipes, seeds = definition.list_possible_recipes(stage), definition.list_seeds(stage)
+    candidates: list[CandidateRun] = []
+    errors: list[tuple[str, str]] = []
+    for recipe in recipes:
+        for seed in seeds:
+            shared_overrides = (*definition.overrides, *definition.stages[stage].overrides)
+            overrides = _deduplicate_overrides(
+                (*shared_overrides, *recipe_to_overrides(recipe), f"runtime.seed={seed}")
+            )
+            try:
+                config = compose_config([*overrides, *hydra_overrides])
+                if config.training.branch_from is not None:
+                    raise ConfigError(
+                        f"training.branch_from={config.training.branch_from}: a campaign needs independent seeds, but "
+                        "branches share their trunk. Use a sweep (-m), or training.init_from."
+                    )
+                config = adapt_to_campaign(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
+                check_config(config)
+                candidates.append(
+                    CandidateRun(
+                        recipe=recipe,
+                        seed=seed,
+                        overrides=overrides,
+                        config=config,
+                        hydra_overrides=tuple(hydra_overrides),
+                    )
+                )
+            except ConfigError as error:
+                errors += [
+                    (" ".join(recipe_to_overrides(recipe)) or "the stage's only run", message)
+                    for message in error.messages
+                ]
+    messages = merge_job_errors(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
+    messages += [] if errors else _check_duplicate_runs(candidates)
+    messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
+    messages += [] if errors else _check_tie_breakers(candidates, definition.get_tie_breakers(stage))
+    if messages:
+        raise ConfigError(*(f"stages.{stage}: {message}" for message in messages))
+    check_jobs(describe_candidates(candidates))
+    return candidates
+
+
+def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
+    """Compose the Hydra settings of a stage's runs; `hydra.job.num` is the index of the candidate."""
+    return describe_jobs(
+        (run.config, (*run.overrides, *run.hydra_overrides), num) for num, run in enumerate(candidates)
+    )
+
+
+_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
+
+
+def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
+    """Keep only the last override of each key. If any is malformed, keep all so that composition reports it."""
+    parsed = read_overrides(overrides)
+    last_per_key = [*parsed.choices.values(), *parsed.values.values(), *parsed.hydra]
+    return (
+        overrides
+        if parsed.errors
+        else (*split_config_dirs(overrides)[0], *(override.text for override in last_per_key))
+    )
+
+
+def recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
+    """Format a configuration as overrides. Config group choices are not quoted."""
+    return [f"{k}={v}" if k in group_choices() else format_override(k, v) for k, v in recipe.items()]
+
+
+def adapt_to_campaign(config: RunConfig, runs_dir: Path, *, group: str) -> RunConfig:
+    """Adapt a run's config to its campaign.
+
+    The run folder moves below `runs_dir`, a finished run is skipped, the token cache path becomes absolute, and the W&B
+    group defaults to `group`.
+    """
+    settings = {
+        "run.output_dir": str(runs_dir.absolute()),
+        "run.name": None,
+        "run.on_finished": "skip",
+        "data.cache_dir": str(Path(config.data.cache_dir).absolute()),
+        "logging.wandb.group": config.logging.wandb.group or read_variable("group") or group,
+    }
+    return apply_settings(config, settings)
+
+
+def _check_tie_breakers(candidates: Sequence[CandidateRun], keys: tuple[str, ...]) -> list[str]:
+    """Check the tie-breakers that the schema does not know. They must be arguments of a `_target_`."""
+    arguments = [key for key in keys if key not in leaves()]
+    unknown = [key for key in arguments if all(run.get_settings((key,))[key] is None for run in candidates)]
+    return [f"promote.ties: no run has the setting {key}. Remove it." for key in unknown]
+
+
+def _check_duplicate_runs(candidates: list[CandidateRun]) -> list[str]:
+    first_by_label: dict[str, CandidateRun] = {}
+    errors = []
+    for candidate in candidates:
+        earlier = first_by_label.setdefault(candidate.label, candidate)
+        if earlier is not candidate:
+            recipes = " and ".join(" ".join(recipe_to_overrides(c.recipe)) for c in (earlier, candidate))
+            errors.append(f"{recipes} are the same run. Remove one of them.")
+    return errors

@@ -1,0 +1,220 @@
+"""The commands for campaigns (sequences of sweeps): `campaign`, `status`, `collect`, `cancel` and `resume`."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.config.identity import run_folder
+from llama_c4.config.sweep import Job
+from llama_c4.config.yaml_io import read_text
+from llama_c4.launch.campaign.candidates import CandidateRun
+from llama_c4.launch.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign
+from llama_c4.launch.campaign.paths import DEFINITION_FILE, stage_folder
+from llama_c4.launch.campaign.plans import read_candidates, read_plan
+from llama_c4.launch.campaign.race import format_race_forecast
+from llama_c4.launch.campaign.resources import configure_campaign
+from llama_c4.launch.campaign.results import read_results, write_results
+from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.launch.campaign.tables import format_rankings, format_status_table
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
+from llama_c4.launch.stages import Cluster, Stage
+from llama_c4.launch.stored_jobs import store_code_digests
+from llama_c4.launch.sweeps.cost_forecast import (
+    format_forecast,
+)
+from llama_c4.launch.workload import Workload
+from llama_c4.log import get_logger
+from llama_c4.run.state import prepare_folder
+from llama_c4.runtime.outcome import JobState, report_outcomes
+
+logger = get_logger(__name__)
+
+OUTPUTS_DIR = Path("outputs")
+ACCEPT_OVERRIDE = "run.code_change=accept"
+RESTART_HINT = "or start again in another --folder (promotions compare all runs)"
+
+
+def run_campaign(
+    file: Path,
+    *,
+    on: str | None,
+    folder: Path | None,
+    rates: Sequence[str],
+    dry_run: bool,
+    overrides: Sequence[str] = (),
+    outputs: Path = OUTPUTS_DIR,
+) -> int:
+    """Submit or resume a campaign. With a local launcher or deferred jobs, wait until its jobs have ended.
+
+    Args:
+        file: A campaign file, or the name of a built-in campaign.
+        on: The launcher given with `--on`, if any.
+        folder: The campaign's folder; None means outputs/campaigns/NAME.
+        rates: Throughputs for the cost forecast in tokens per second, as NUMBER or STAGE=NUMBER.
+        dry_run: Print the forecast and the jobs without writing or submitting anything.
+        overrides: Run settings, config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
+        outputs: The directory whose finished runs provide throughputs for the forecast.
+    Returns:
+        The exit code. If this process waited for the jobs, it is 75 if a job was stopped, or else 1 if
+        a job did not succeed. Otherwise it is 0.
+    Raises:
+        ConfigError: The file, a run or a token cache is invalid, or the folder holds another campaign.
+    """
+    definition, folder, on, candidates, stages = configure_campaign(
+        file, [text for text in overrides if text != ACCEPT_OVERRIDE], outputs=outputs, folder=folder, on=on
+    )
+    accept = ACCEPT_OVERRIDE in overrides
+    workload = describe_workload(definition, candidates, stages, on=on, outputs=outputs, accept=accept)
+    stage_forecasts = workload.forecast(rates)
+    show = print if dry_run else logger.info  # the forecast is the result of a dry run
+    show(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}")
+    for line in format_race_forecast(
+        definition, stage_forecasts, gpus={stage.name: stage.resources.num_gpus or 0 for stage in stages}
+    ):
+        show(line)
+    if dry_run:
+        print(_format_dry_run(definition, stages, candidates, folder))
+        for line in workload.rehearse():
+            print(f"would be rejected: {line}")
+        return 0
+    workload.require_valid()
+    if (folder / DEFINITION_FILE).is_file():
+        _prepare_runs(open_campaign(folder), accept=accept)
+    return _submit_and_wait(set_up_campaign(definition, candidates, folder, on=on), load_cluster(on))
+
+
+def describe_workload(
+    definition: CampaignDefinition,
+    candidates: Mapping[str, Sequence[CandidateRun]],
+    stages: Sequence[Stage],
+    *,
+    on: str,
+    outputs: Path = OUTPUTS_DIR,
+    accept: bool = False,
+) -> Workload:
+    """Describe a campaign for the checks and the forecast. `accept` accepts edits of the user's code."""
+    policy = {"run.code_change": "accept"} if accept else {}
+    return Workload(
+        runs={
+            stage: [replace(run, config=apply_settings(run.config, policy)) for run in runs]
+            for stage, runs in candidates.items()
+        },
+        max_runs={stage: definition.max_runs(stage) for stage in definition.stages},
+        outputs=outputs,
+        cluster=on,
+        stages=stages,
+        restart_hint=RESTART_HINT,
+    )
+
+
+def show_status(folder: Path) -> int:
+    """Print the status of every job and run."""
+    campaign = open_campaign(folder)
+    # `campaign.on` is the name of the launcher.
+    statuses = load_cluster(campaign.on).read_statuses(folder, build_stages(campaign.definition, on=campaign.on))
+    print(format_status_table(statuses, read_results(campaign)))
+    return 0
+
+
+def collect(folder: Path) -> int:
+    """Print the rankings, and write comparison.json and an experiment file for each of the best configurations."""
+    campaign = open_campaign(folder)
+    results = read_results(campaign)
+    print(format_rankings(results))
+    for path in write_results(campaign, results):
+        logger.info(f"wrote {path}")
+    return 0
+
+
+def cancel(folder: Path) -> int:
+    """Cancel all pending and running jobs. The runs keep their checkpoints."""
+    campaign = open_campaign(folder)
+    load_cluster(campaign.on).cancel(folder, build_stages(campaign.definition, on=campaign.on))
+    logger.info(f"cancelled; resume with `llama-c4 resume {quote_path(folder)}`")
+    return 0
+
+
+def resume(folder: Path, overrides: Sequence[str] = ()) -> int:
+    """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does."""
+    if unknown := [text for text in overrides if text != ACCEPT_OVERRIDE]:
+        raise ConfigError(f"{unknown[0]}: resume takes only {ACCEPT_OVERRIDE}. Remove it.")
+    campaign = open_campaign(folder)
+    _prepare_runs(campaign, accept=bool(overrides))
+    return _submit_and_wait(campaign, load_cluster(campaign.on))
+
+
+def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
+    """Check the planned runs with their stored configs, apply accepted edits, and reopen the jobs of deleted runs."""
+    folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
+    stages, planned, origins = build_stages(campaign.definition, on=campaign.on), dict[str, list[Job]](), set[Path]()
+    for stage in stages:
+        planned[stage.name] = []
+        for run in read_plan(folder, stage.name) or ():
+            config = load_config(folder / run.config, [policy])
+            origins.add(run_folder(config).parents[2].resolve())  # CAMPAIGN/runs/STAGE/RUN
+            config = apply_settings(config, {"run.output_dir": str((folder / run.run).parent)})
+            planned[stage.name].append(Job(0, tuple(run.overrides), run.label, config))
+    workload = Workload(runs=planned, outputs=folder, restart_hint=RESTART_HINT)
+    has_work = workload.pending or any(read_plan(folder, name) is None for name in campaign.definition.stages)
+    if has_work and (origin := next(iter(origins - {folder.resolve()}), None)):
+        raise CheckpointError(
+            f"{folder} was set up as {origin}, where its jobs would write their runs. Move it back or replace that "
+            "path with a link to it, or start again in another --folder."
+        )
+    workload.require_valid()
+
+    def is_current(name: str, slot: int, state: JobState) -> bool:
+        return slot >= len(planned[name]) or workload.states[name][slot].ended_as(state)  # a selection has no run
+
+    for stage in stages:
+        for run_state in workload.states[stage.name]:
+            prepare_folder(run_state)
+        reopen_jobs(folder, stage, load_cluster(campaign.on), partial(is_current, stage.name))
+    for name in campaign.definition.stages:  # let the jobs train with the current code
+        files = [folder / run.config for run in read_candidates(folder, name)]
+        # Searching the text is faster than validating every config.
+        custom = [load_config(file) for file in files if re.search("class_path|_target_", read_text(file))]
+        store_code_digests(stage_folder(folder, name), custom)
+
+
+def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
+    """Submit the missing jobs and return the exit code. Wait for local and deferred jobs, unless detaching."""
+    folder, stages = campaign.folder, build_stages(campaign.definition, on=campaign.on)
+    statuses = submit_and_wait(folder, stages, on=campaign.on, cluster=cluster, only_if_needed=True)
+    if not statuses:
+        logger.info(
+            f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
+        )
+        return 0
+    print(format_rankings(read_results(campaign)))
+    logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
+    return report_outcomes([(f"{status.stage} {status.slot}", read_outcome(folder, status)) for status in statuses])
+
+
+def _format_dry_run(
+    definition: CampaignDefinition,
+    stages: Sequence[Stage],
+    candidates: Mapping[str, Sequence[CandidateRun]],
+    folder: Path,
+) -> str:
+    """Format the job graph, and the equivalent `llama-c4 train` command of each candidate run."""
+    lines = ["", "jobs:"]
+    for stage in stages:
+        dependency = f"after {', '.join(stage.after)} {stage.condition}" if stage.after else "no dependency"
+        lines.append(f"  {stage.name}: {stage.num_slots} x {stage.call}, {dependency}")
+    for name, runs in candidates.items():
+        num_slots = definition.max_runs(name)
+        remark = "" if num_slots == len(runs) else f", chosen by promotion from these {len(runs)} candidates"
+        lines += ["", f"stage {name}: {format_count(num_slots, 'run')}{remark}"]
+        lines += [f"  {run.label}\n    llama-c4 train {shlex.join(run.overrides)}" for run in runs]
+    return "\n".join([*lines, "", f"nothing was written; without --dry-run the campaign is stored in {folder}"])

@@ -1,0 +1,190 @@
+"""Set up a campaign's folder and build its job graph. Running the same command again resumes the campaign.
+
+All stages are submitted at once unless they exceed SLURM's submit limit. Training job arrays alternate with
+selection jobs, which promote the best hyperparameter configurations to the next stage. A selection job starts when the
+preceding runs have ended in any state, and the next array starts when the selection has succeeded. Each array has
+enough jobs for the maximum number of promoted configurations; unneeded jobs end as `skipped`. A race (a stage that adds
+seeds in rounds and eliminates configurations after each round) has one array and one selection job per round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.identity import list_recipe_differences, recipe_identity
+from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
+from llama_c4.config.yaml_io import write_tree
+from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
+from llama_c4.launch.campaign.definition import diff_definitions, load_definition
+from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE, stage_folder
+from llama_c4.launch.campaign.plans import read_candidates, write_candidates, write_plan
+from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.settings.resources import read_resources
+from llama_c4.launch.stages import TRAIN_CALL, Stage
+from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
+from llama_c4.studies.question import QUESTION_FILE as QUESTION
+
+SELECT_CALL = "llama_c4.launch.campaign.select:select_slot"
+
+
+@dataclass(frozen=True)
+class Campaign:
+    """A campaign whose folder is set up.
+
+    Attributes:
+        definition: The definition as it was submitted.
+        on: The launcher's name.
+    """
+
+    folder: Path
+    definition: CampaignDefinition
+    on: str
+
+
+def open_campaign(folder: Path) -> Campaign:
+    """Load the campaign stored in a folder.
+
+    Raises:
+        CheckpointError: The folder holds no campaign, or its setup was interrupted.
+    """
+    if not (folder / DEFINITION_FILE).is_file():
+        raise CheckpointError(
+            f"{folder} is not a campaign folder ({DEFINITION_FILE} is missing). Pass the folder that "
+            "`llama-c4 campaign` printed, or run that command again if it was interrupted. To resume a single run, use "
+            "`llama-c4 train --resume RUN_FOLDER`."
+        )
+    return Campaign(folder, load_definition(folder / DEFINITION_FILE), str(read_json(folder / CLUSTER_FILE)["on"]))
+
+
+def set_up_campaign(
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
+) -> Campaign:
+    """Create a campaign's folder, or verify that the existing folder holds the same campaign.
+
+    If an earlier setup was interrupted, it is repeated. If the folder is already set up, only the resources and Hydra
+    settings are updated, for the jobs that are submitted from now on.
+
+    Args:
+        candidates: Stage → every run that it could train.
+        on: The launcher's name.
+    Raises:
+        ConfigError: The folder holds another campaign. The message lists the differences.
+        CheckpointError: The folder cannot be created or used, or another process is setting it up.
+    """
+    _check_usable(folder)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise CheckpointError(f"{folder} cannot be created ({error.strerror}). Choose another --folder.") from error
+    with FolderLock(folder):
+        if (folder / DEFINITION_FILE).exists():
+            _check_same_campaign(definition, candidates, folder, on=on)
+            for stage, runs in candidates.items():  # refresh the Hydra settings and hydra.job.env_copy values
+                store_jobs(stage_folder(folder, stage), describe_candidates(runs))
+            if open_campaign(folder).definition != definition:
+                write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
+        else:
+            _write_campaign(definition, candidates, folder, on=on)
+    return open_campaign(folder)
+
+
+def build_stages(definition: CampaignDefinition, *, on: str) -> list[Stage]:
+    """Build the job graph for the launcher named `on`: runs, selection, runs, selection, …, runs.
+
+    Raises:
+        ConfigError: A resource setting is unknown or has an invalid value.
+    """
+    stages: list[Stage] = []
+    for name in definition.stages:
+        resources = {**definition.resources, **definition.stages[name].resources}
+        num_recipes, is_last = definition.max_recipes(name), definition.next_stage(name) is None
+        for round_ in definition.list_rounds(name):
+            stages.append(
+                Stage(
+                    name=round_.name,
+                    num_slots=num_recipes * len(round_.seeds),
+                    call=TRAIN_CALL,
+                    after=(stages[-1].name,) if stages else (),
+                    condition="succeeded",
+                    resources=read_resources(on, resources, key=f"stages.{name}.resources"),
+                )
+            )
+            if not is_last:
+                stages.append(
+                    Stage(
+                        name=f"{SELECTION_JOB_PREFIX}{round_.name}",
+                        num_slots=1,
+                        call=SELECT_CALL,
+                        after=(round_.name,),
+                        condition="ended",
+                        resources=read_resources(on, definition.select_resources, key="select_resources"),
+                    )
+                )
+    return stages
+
+
+# --- the campaign folder ----------------------------------------------------------------------------------------------
+
+
+def _write_campaign(
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
+) -> None:
+    """Write all files that jobs read. The definition is written last, and marks the setup as complete."""
+    make_folder(folder / "stages")
+    for index, (stage, runs) in enumerate(candidates.items()):
+        planned = write_candidates(folder, stage, runs, ties=definition.get_tie_breakers(stage))
+        if index == 0:
+            seeds = definition.list_rounds(stage)[0].seeds
+            write_plan(folder, stage, [run for run in planned if run.seed in seeds])
+    write_json(folder / CLUSTER_FILE, {"on": on})
+    write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
+
+
+def _check_usable(folder: Path) -> None:
+    """Reject a non-empty folder that does not belong to a campaign. The research question's file is ignored."""
+    if not folder.exists():
+        return
+    names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
+    if names and not names & {DEFINITION_FILE, LOCK_FILE}:
+        listing = ", ".join(sorted(names)[:5])
+        raise CheckpointError(f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder.")
+
+
+def _check_same_campaign(
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
+) -> None:
+    """Reject the command if the stored campaign has another definition, other run configs or another launcher."""
+    stored = open_campaign(folder)
+    differences = diff_definitions(stored.definition, definition)
+    if not differences:
+        differences = [line for stage, runs in candidates.items() for line in _list_config_changes(folder, stage, runs)]
+    if differences:
+        listing = "".join(f"\n  {line}" for line in differences[:20])
+        raise ConfigError(
+            f"{folder} holds another campaign. Differences (stored → new):{listing}\n"
+            "Give the new campaign another name or --folder, or resume the stored one with `llama-c4 resume`."
+        )
+    if stored.on != on:
+        raise ConfigError(
+            f"{folder} was submitted to the {stored.on} launcher, but this command selects {on}. Select the same "
+            "launcher or another --folder, so that no run is trained by two jobs."
+        )
+
+
+def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
+    """List the run settings that changed since the campaign was set up, through edits to YAML files or the code."""
+    lines: dict[str, None] = {}
+    for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
+        # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
+        with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTED_OVERRIDES)
+        # `recipe_identity` is the hash of the settings that affect a run's result.
+        if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
+            differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
+            lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)
+    return list(lines)

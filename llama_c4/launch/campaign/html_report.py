@@ -1,0 +1,175 @@
+"""A campaign's HTML report: cost, rankings, loss-versus-learning-rate plots, heat maps and presets, then the runs.
+
+A campaign is a sequence of sweeps (stages). A configuration (`recipe` in the code) is one combination of the swept
+values, and a preset is an experiment file that reproduces a configuration.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_count, format_duration, quote_path
+from llama_c4.launch.campaign.driver import Campaign, open_campaign
+from llama_c4.launch.campaign.promotion import RankedRecipe
+from llama_c4.launch.campaign.race import format_risk
+from llama_c4.launch.campaign.results import (
+    StageResult,
+    assess_results,
+    build_presets,
+    compute_cost,
+    read_results,
+    write_results,
+)
+from llama_c4.launch.campaign.significance import StageSignificance
+from llama_c4.launch.campaign.summary_figure import render_summary_figure
+from llama_c4.launch.campaign.tables import find_best_subset_loss, format_recipe, is_promoted
+from llama_c4.storage.metrics import formatting
+from llama_c4.studies.question import read_question
+from llama_c4.studies.ranking import CAPTION
+from llama_c4.studies.report.html import write_page
+from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
+from llama_c4.studies.report.predictions import render_predictions, score_records
+from llama_c4.studies.report.run_details import render_metric_card
+from llama_c4.studies.report.seed_table import RANKING_COLUMNS, format_ranking_cells
+from llama_c4.studies.report.study_summary import build_studies, render_study_section
+from llama_c4.studies.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
+from llama_c4.studies.run_table import sort_by_rank
+
+LR = "optim.lr"
+LOSS_EXPLANATION = (
+    "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
+    "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
+    "compared with each other."
+)
+
+
+def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] = ()) -> None:
+    """Write a campaign's report with its figures and, if the folder is writable, comparison.json and the presets.
+
+    Args:
+        out: The HTML file to write.
+        formats: File formats, such as `pdf`, in which the figures are also saved separately.
+    Raises:
+        CheckpointError: The folder holds no campaign, or none of its runs has started.
+        ConfigError: `out` is a folder.
+        TrainingError: The files cannot be written.
+    """
+    campaign = open_campaign(folder)
+    stages = read_results(campaign)
+    runs = [summary for stage in stages for _, summary in stage.runs if summary is not None]
+    if not runs:
+        raise CheckpointError(
+            f"{folder}: no run of the campaign has started. See `llama-c4 status {quote_path(folder)}`."
+        )
+    title = f"Campaign {campaign.definition.name}"
+    study_summary = render_study_section(build_studies(runs, is_campaign=True), read_question(folder))
+    records = score_records(folder, runs)
+    overview = join_markup(study_summary, render_predictions(records), render_overview(campaign, stages))
+    figures = render_summary_figure(title, stages, [score.prediction for record in records for score in record.scores])
+    write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats, figures=figures)
+    if os.access(folder, os.W_OK):  # read access is enough for a report
+        write_results(campaign, stages)
+
+
+def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
+    """Render the sections that precede the table of runs."""
+    significance_by_stage = assess_results(stages)
+    return join_markup(
+        _render_cost_cards(stages),
+        element("p.muted", LOSS_EXPLANATION),
+        element("p.muted", CAPTION)
+        # `noise` is the seed variance.
+        if any(significance.study.noise for significance in significance_by_stage.values())
+        else EMPTY_MARKUP,
+        [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
+        _render_presets(campaign, stages),
+    )
+
+
+def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
+    cost = compute_cost(stages)
+    num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
+    cards = [
+        ("runs", f"{num_finished} of {cost.runs}", "started runs with a final loss"),
+        ("targets", formatting.format_compact(cost.targets), "trained on, including failed runs"),
+        ("training", format_duration(3600 * cost.training_hours), "summed over all runs"),
+        ("time", format_duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
+    ]
+    return element("dl.cards", [render_metric_card(*fields) for fields in cards])
+
+
+def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSignificance) -> Markup:
+    next_stage = campaign.definition.next_stage(stage.name)
+    promotion_note = f"; {len(stage.promoted)} recipes promoted to {next_stage}" if stage.selection else ""
+    pending_note = "; not decided yet" if next_stage and stage.selection is None else ""
+    cost = compute_cost([stage])
+    training_time = format_duration(3600 * cost.training_hours)
+    cost_text = (
+        f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, "
+        f"{training_time} of training"
+    )
+    points = [_build_sweep_point(entry, significance) for entry in stage.ranking]
+    figures = [
+        render_response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
+        render_heat_map(points, title=f"Losses of stage {stage.name}"),
+    ]
+    return join_markup(
+        element("h2", f"Stage {stage.name}"),
+        element("p.muted", f"{cost_text}{promotion_note}{pending_note}."),
+        [
+            element("p", formatting.escape_control_characters(sentence))
+            for sentence in (*significance.remarks, *format_risk(stage.analyses))
+        ],
+        [element("p", f"Warning: {warning}.") for warning in stage.warnings],
+        _render_ranking(stage, significance),
+        [
+            element("p", f"Not considered, because it finished after the selection: {format_recipe(entry.recipe)}")
+            for entry in stage.late_recipes
+        ],
+        element("div.plots", figures) if any(figures) else EMPTY_MARKUP,
+    )
+
+
+def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
+    reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
+    estimate = significance.find_estimate(entry.recipe)
+    half_width = estimate.reach if estimate else None  # half-width of the 95% confidence interval
+    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=half_width, reason=reason)
+
+
+def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:
+    """Render the ranking table, with tie-breaks and the reasons why configurations are unranked."""
+    keys = list(stage.ranking[0].recipe)
+    columns = [("rank", "number"), *((key, "setting") for key in keys), ("loss", "number"), *RANKING_COLUMNS]
+    rows = []
+    for entry in stage.ranking:
+        seeds = format_count(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
+        # `tie` is a note on how equal losses were ordered.
+        remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
+        rows.append(
+            [
+                formatting.MISSING_VALUE_TEXT if entry.rank is None else str(entry.rank),
+                *(formatting.format_setting(entry.recipe[key]) for key in keys),
+                *format_ranking_cells(significance.find_estimate(entry.recipe), digits=6),
+                formatting.format_loss(find_best_subset_loss(stage, entry.recipe)),
+                "yes" if is_promoted(entry.recipe, stage) else "",
+                formatting.escape_control_characters("; ".join(filter(None, remarks))),
+            ]
+        )
+    return render_table([*columns, ("min subset loss", "number"), ("promoted", ""), ("remarks", "")], rows)
+
+
+def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
+    presets = build_presets(campaign, stages)
+    if not presets:
+        return EMPTY_MARKUP
+    presets_dir = formatting.escape_control_characters(str(campaign.folder / "presets"))
+    caption = (
+        f"The best recipes as presets, which llama-c4 collect writes to {presets_dir}. Copy one to conf/experiment "
+        "and select it with experiment=NAME."
+    )
+    blocks = [element("details", element("summary", name), element("pre", text)) for name, text in presets.items()]
+    return join_markup(element("h2", "Presets"), element("p.muted", caption), blocks)

@@ -1,0 +1,207 @@
+"""The `preflight` command: forecast the cost of a run, sweep or campaign, and report why it would fail.
+
+Nothing is started or written, except for the benchmark that `--measure` requests.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from llama_c4.config.compose import check_single_run, compose_config
+from llama_c4.config.composition.hydra_compose import compose_command
+from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.legacy_presets import apply_legacy_presets
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import Job
+from llama_c4.launch.campaign.commands import OUTPUTS_DIR, describe_workload
+from llama_c4.launch.campaign.definition import find_definition
+from llama_c4.launch.campaign.resources import configure_campaign
+from llama_c4.launch.settings.launcher_config import parse_key
+from llama_c4.launch.slurm.limits import check_time_budget
+from llama_c4.launch.sweeps.cost_forecast import (
+    Forecast,
+    format_forecast,
+    skip_benchmark_lookup,
+)
+from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.launch.sweeps.trunk_plan import plan_trunks
+from llama_c4.launch.workload import Workload
+from llama_c4.run.build import describe_tuning_setup, set_up_run
+from llama_c4.run.checks import check_config, collect_errors
+from llama_c4.run.disk_space import read_free_bytes
+from llama_c4.run.estimate import estimate_run_memory
+from llama_c4.run.hydra.description import describe_job
+from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.storage.metrics import formatting
+from llama_c4.tools.profiling.protocol import TimingProtocol
+from llama_c4.tools.profiling.records import (
+    BENCHMARKS_FILE,
+    LARGEST_MEMORY_SHARE,
+    add_record,
+    check_output_writable,
+    find_recorded_rate,
+)
+from llama_c4.tools.profiling.tuner import run_candidate
+
+QUICK_BENCHMARK = TimingProtocol(warmup=1, windows=1, updates=3, use_real_data=False, limit_seconds=600)
+"""A short benchmark, accurate to one significant digit. Use `llama-c4 benchmark` for precise comparisons."""
+
+
+def run_preflight(
+    args: Sequence[str],
+    *,
+    multirun: bool,
+    on: str | None,
+    rates: Sequence[str],
+    measure: bool,
+    records: Path = BENCHMARKS_FILE,
+) -> int:
+    """Print the cost forecast and run all checks.
+
+    Args:
+        args: Overrides, and optionally a campaign file.
+        multirun: Treat the overrides as a sweep.
+        on: The launcher of a campaign; None means this machine.
+        rates: Throughputs in tokens per second, as NUMBER or STAGE=NUMBER.
+        measure: Benchmark a few updates on this machine to get the throughput.
+        records: The file that stores benchmark results.
+    Raises:
+        ConfigError: The runs could not start or finish. All errors are listed.
+    """
+    campaign_files = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
+    overrides = [arg for arg in args if arg not in campaign_files]
+    keys = map(parse_key, split_config_dirs(overrides)[1])
+    # Next to run overrides, an argument that names no campaign is an override without its value, such as `optim.lr`.
+    is_campaign = len(campaign_files) == 1 and (
+        all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
+        or _names_campaign(Path(campaign_files[0]), overrides)
+    )
+    multirun = multirun or (not is_campaign and compose_command(args).is_multirun)
+    if measure and (multirun or is_campaign):
+        raise ConfigError("--measure: applies only to a single run. Remove it, or pass the overrides of one run.")
+    if on is not None and not is_campaign:
+        raise ConfigError(f"--on {on}: applies only to campaigns. Remove it, or use hydra/launcher={on} for a sweep.")
+    workload = (
+        _plan_campaign(Path(campaign_files[0]), overrides, on)
+        if is_campaign
+        else _plan_sweep(args)
+        if multirun
+        else _plan_run(args)
+    )
+    if not (configs := workload.pending):
+        print("all runs have already finished or diverged")
+        return 0
+    first_config = next(iter(configs.values()))[0]
+    memory_errors = _check_benchmark_memory(first_config) if measure else []
+    if measure and not memory_errors:
+        _run_benchmark(args, first_config, records)
+    stage_forecasts = workload.forecast(
+        rates,
+        history={} if measure else None,
+        lookup_benchmark=partial(_read_benchmark, records=records) if workload.is_local else skip_benchmark_lookup,
+    )
+    if workload.is_local:
+        stage_forecasts = [_refine_memory_forecast(forecast, configs[forecast.stage]) for forecast in stage_forecasts]
+    free_bytes = read_free_bytes(run_folder(first_config))
+    print(f"{format_forecast(stage_forecasts)}\nfree disk space: {formatting.format_memory(free_bytes)}")
+    if any(f.rate is None for f in stage_forecasts):
+        measure_commands = iter(()) if multirun or is_campaign else _suggest_measure_commands(args)
+        print(f"times are unknown without a throughput; use {next(measure_commands, '--rate NUMBER')}")
+    hours_by_stage = {forecast.stage: forecast.hours_per_run for forecast in stage_forecasts}
+    time_errors = [
+        f"{stage.name}: {reason}"
+        for stage in workload.stages
+        if (hours := hours_by_stage.get(stage.name)) and (reason := check_time_budget(stage.resources, 3600 * hours))
+    ]
+    if errors := [*dict.fromkeys((*workload.rehearse(), *memory_errors, *time_errors))]:
+        raise ConfigError(*errors)
+    print("all checks passed")
+    return 0
+
+
+def _refine_memory_forecast(forecast: Forecast, configs: Sequence[RunConfig]) -> Forecast:
+    """Re-estimate the memory with the settings that the runs would auto-select on this GPU."""
+    try:
+        setups = [set_up_run(config) for config in configs]
+    except ConfigError:  # the startup check reports it
+        return forecast
+    if any(runtime.device.type != "cuda" for _, runtime in setups):
+        return forecast
+    memory_bytes = max(estimate_run_memory(resolve_auto(*run), "cuda") for run in setups)
+    return replace(forecast, device="cuda", memory_bytes=memory_bytes)
+
+
+# --- workloads --------------------------------------------------------------------------------------------------------
+
+
+def _plan_run(overrides: Sequence[str]) -> Workload:
+    check_single_run(overrides)
+    config = apply_legacy_presets(compose_config(overrides), overrides)
+    check_jobs([describe_job(config, overrides)])
+    check_config(config)
+    runs, outputs = {"run": [Job(0, tuple(overrides), "run", config)]}, Path(config.run.output_dir)
+    return Workload(runs=runs, outputs=outputs, trunks=plan_trunks([config]), in_sweep=False)
+
+
+def _plan_sweep(overrides: Sequence[str]) -> Workload:
+    sweep = read_sweep(list(overrides))
+    return sweep.describe_workload(sweep.jobs)
+
+
+def _names_campaign(path: Path, overrides: Sequence[str]) -> bool:
+    try:
+        find_definition(path, read_overrides(overrides).folders)
+    except ConfigError:
+        return path.suffix in (".yaml", ".yml")
+    return True
+
+
+def _plan_campaign(file: Path, overrides: Sequence[str], on: str | None) -> Workload:
+    campaign = configure_campaign(file, overrides, outputs=OUTPUTS_DIR, on=on, default_launcher="local")
+    return describe_workload(campaign.definition, campaign.candidates, campaign.stages, on=campaign.on)
+
+
+# --- throughput -------------------------------------------------------------------------------------------------------
+
+
+def _read_benchmark(config: RunConfig, records: Path) -> float | None:
+    config, runtime = set_up_run(config)
+    is_compiled = runtime.compile_mode is not None
+    return find_recorded_rate(
+        records, config, tuned_for=describe_tuning_setup(config, runtime), is_compiled=is_compiled
+    )
+
+
+def _check_benchmark_memory(config: RunConfig) -> list[str]:
+    """Return the memory errors that prevent benchmarking the run on this machine."""
+    config, runtime = set_up_run(config)
+    return collect_errors(lambda: check_memory(config, runtime, share=LARGEST_MEMORY_SHARE))
+
+
+def _suggest_measure_commands(args: Sequence[str]) -> Iterator[str]:
+    """Yield the `--measure` commands that fit in memory: first with `args`, then with runtime=cpu (smaller batches)."""
+    for extra in ([], ["runtime=cpu"]):
+        if not _check_benchmark_memory(compose_config([*args, *extra])):
+            yield f"llama-c4 preflight --measure {shlex.join([*args, *extra])}"
+
+
+def _run_benchmark(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
+    """Time a few updates and add the result to the file `records`. Raises TrainingError on failure."""
+    check_output_writable(records)
+    runtime = build_runtime(config.runtime)
+    micro_batch_size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
+    settings = {"training.micro_batch_size": micro_batch_size, "runtime.compile": is_compiled}
+    settings |= choose_memory_settings(config, runtime)
+    result = run_candidate(overrides, settings, QUICK_BENCHMARK).result
+    add_record(records, overrides, settings, result)
+    if result["status"] != "measured":
+        raise TrainingError(f"--measure: {result['status']}: {result['reason']}")

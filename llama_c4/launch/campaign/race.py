@@ -1,0 +1,248 @@
+"""The interim analyses of a race: a campaign stage that adds seeds in rounds and eliminates worse configurations.
+
+A configuration (`recipe` in the code) is one combination of the swept values; it is complete if every seed has a finite
+loss. An analysis follows each round and is written once, to `look-N.json` for N seeds per configuration. It depends
+only on the runs' losses and the earlier analyses, so it is reproduced if its job is killed and restarted.
+
+`rule` is the stage's `promote` section. The race looks for the `top` best configurations and promotes at most `carry`.
+`tie` is the loss difference below which configurations count as equivalent, `risk` is the allowed probability of
+eliminating a truly best configuration, and `noise` describes the seed variance.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.errors import TrainingError
+from llama_c4.config.formatting import format_count
+from llama_c4.launch.campaign.candidates import recipe_to_overrides
+from llama_c4.launch.campaign.outcomes import read_outcomes
+from llama_c4.launch.campaign.paths import analysis_file
+from llama_c4.launch.campaign.promotion import (
+    RankedRecipe,
+    Recipe,
+    format_too_few_error,
+    rank_by_loss,
+    serialize_recipe,
+)
+from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion
+from llama_c4.launch.sweeps.cost_forecast import Forecast
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.studies.stats.race import DEFAULT_RISK, Race
+from llama_c4.studies.stats.race_risk import estimate_risk
+from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+
+logger = get_logger(__name__)
+
+InterimAnalysis = Mapping[str, Any]
+"""The contents of a `look-N.json` file.
+
+seeds     number of seeds per configuration
+noise     standard deviation across seeds (`sigma`) and its degrees of freedom (`freedom`, null if infinite); null if
+          no test was needed
+needed    loss gap that eliminates a configuration if the pooled variance is used, in nats per token
+recipes   the configurations that entered this analysis, best first: `recipe`, `losses` by seed, `mean`, `goes_on`
+          (true if it survives) and `said` (the verdict as text). An eliminated configuration also has `by` (the
+          configurations that beat it), `behind` (its loss gap to the worst of them) and `needed` (the elimination
+          threshold for that gap)
+risk      the fields of `RaceRisk` and a `summary` of them; null or absent if it was not estimated
+next      the seeds that the survivors run next; empty if the race is over
+"""
+
+
+def read_analyses(folder: Path, stage: str, rule: Promotion | None) -> list[InterimAnalysis]:
+    """Read a stage's interim analyses in order. Raises CheckpointError if a file is corrupt."""
+    paths = [analysis_file(folder, stage, seeds) for seeds in (rule and rule.seeds) or ()]
+    return [read_json(path) for path in paths if path.exists()]
+
+
+def list_survivors(analysis: InterimAnalysis) -> list[Recipe]:
+    """List the configurations that survive an interim analysis, best first."""
+    return [entry["recipe"] for entry in analysis["recipes"] if entry["goes_on"]]
+
+
+def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, round_index: int) -> InterimAnalysis | None:
+    """Compute and store the interim analysis after a round, or read it if it is already stored.
+
+    Returns:
+        The round's analysis or, if an earlier analysis ended the race, that analysis. None if the stage is not a race.
+    Raises:
+        TrainingError: Some runs are unfinished, or too few configurations are complete. Nothing was decided.
+        CheckpointError: The round's runs are not chosen yet, because the previous analysis job has not succeeded.
+    """
+    rule = definition.stages[stage].promote
+    if rule is None or rule.seeds is None:
+        return None
+    analyses, rounds = read_analyses(folder, stage, rule), definition.list_rounds(stage)
+    if analyses and (round_index < len(analyses) or not analyses[-1]["next"]):
+        return analyses[min(round_index, len(analyses) - 1)]
+    outcomes = read_outcomes(definition, folder, stage, rounds=round_index + 1)
+    if analyses:
+        survivors = [serialize_recipe(recipe) for recipe in list_survivors(analyses[-1])]
+        outcomes = [outcome for outcome in outcomes if serialize_recipe(outcome.recipe) in survivors]
+    unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
+    if unfinished and rule.min_ok is None:  # `min_ok`, if set, allows incomplete configurations
+        raise TrainingError(
+            f"stages.{stage}: cannot compare the recipes until these runs finish (a race does not replace the seed of "
+            f"a failed run):{''.join(unfinished)}\nRerun them with `llama-c4 resume` on the campaign's folder."
+        )
+    next_seeds = rounds[round_index + 1].seeds if round_index + 1 < len(rounds) else ()
+    ranking = rank_by_loss(outcomes, ties=rule.ties)
+    if sum(ranked.rank is not None for ranked in ranking) < (min_complete := 1 if analyses else rule.min_complete):
+        raise TrainingError(format_too_few_error(stage, ranking, min_complete))
+    analysis = eliminate_recipes(rule, ranking, first_analysis=analyses[0] if analyses else None, next_seeds=next_seeds)
+    write_json(analysis_file(folder, stage, analysis["seeds"]), analysis)
+    for entry in analysis["recipes"]:
+        logger.info(f"{' '.join(recipe_to_overrides(entry['recipe']))}: {entry['said']}")
+    for line in format_risk([analysis]):
+        logger.info(line)
+    return analysis
+
+
+def format_risk(analyses: Sequence[InterimAnalysis]) -> list[str]:
+    """Return the latest summary of the risk of losing a truly best configuration, as a list of at most one line."""
+    return [analysis["risk"]["summary"] for analysis in analyses if analysis.get("risk")][-1:]
+
+
+def eliminate_recipes(
+    rule: Promotion,
+    ranking: Sequence[RankedRecipe],
+    *,
+    first_analysis: InterimAnalysis | None,
+    next_seeds: Sequence[int],
+) -> InterimAnalysis:
+    """Perform one interim analysis.
+
+    Args:
+        ranking: The configurations still racing, ranked by all their runs so far.
+        first_analysis: The race's stored first analysis; None while that analysis is being computed.
+        next_seeds: The seeds that the survivors would run next.
+    """
+    complete = {serialize_recipe(ranked.recipe): ranked for ranked in ranking if ranked.rank is not None}
+    num_seeds = max(len(ranked.losses) + len(ranked.reasons) for ranked in ranking)
+    race = _build_race(rule, first_analysis, complete) if len(complete) > rule.top else None
+    eliminated = {} if race is None else race.eliminate({name: ranked.losses for name, ranked in complete.items()})
+    remaining = [name for name in complete if name not in eliminated]
+    is_over = len(remaining) <= rule.top or not next_seeds
+    survivors = remaining[: rule.max_promoted] if is_over else remaining
+    entries = []
+    for ranked in ranking:
+        name = serialize_recipe(ranked.recipe)
+        entry: dict[str, Any] = {"recipe": ranked.recipe, "losses": ranked.losses, "mean": ranked.loss}
+        if name in eliminated:
+            entry |= asdict(eliminated[name]) | {"by": [complete[other].recipe for other in eliminated[name].by]}
+            gap, better_recipes = eliminated[name].behind, format_count(len(eliminated[name].by), "other")
+            reason = "within the equivalence margin, " if race is not None and gap <= race.tie else ""
+            reason += f"worse than {better_recipes} by {gap:.4f} or more (threshold: {eliminated[name].needed:.4f})"
+        elif name in remaining and name not in survivors:
+            reason = f"not significantly worse, but promote.carry keeps only the {len(survivors)} lowest mean losses"
+        elif name in remaining:
+            best = "the best" if rule.top == 1 else f"among the best {rule.top}"
+            reason = f"one of {len(remaining)} that may be {best}" if len(remaining) > rule.top else ""
+        else:
+            reason = "; ".join(f"{label}: {failure}" for label, failure in ranked.reasons.items())
+        survives = name in survivors
+        state = "eliminated" if not survives else "promoted" if is_over else "continues"
+        verdict = f"{state} after {format_count(num_seeds, 'seed')}{reason and f': {reason}'}"
+        entries.append(entry | {"goes_on": survives, "said": verdict})
+    return {
+        "seeds": num_seeds,
+        "noise": None if race is None else _serialize_noise(race.noise),
+        "needed": None if race is None else race.pooled_margin(num_seeds),
+        "recipes": entries,
+        "risk": None if race is None else _build_risk_record(rule, len(race.initial_losses), race.noise),
+        "next": [] if is_over else list(next_seeds),
+    }
+
+
+def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complete: Mapping[str, RankedRecipe]) -> Race:
+    """Build the race with the configurations and the variance estimate of its first interim analysis."""
+    losses = {name: ranked.losses for name, ranked in complete.items()}
+    noise = _read_configured_noise(rule)
+    if first_analysis is not None:
+        losses = {
+            serialize_recipe(entry["recipe"]): entry["losses"]
+            for entry in first_analysis["recipes"]
+            if entry["mean"] is not None
+        }
+        # Reuse the stored estimate, so that a change to the estimator's code cannot affect a race in progress.
+        noise = noise or SeedVariance.from_sd(first_analysis["noise"]["sigma"], first_analysis["noise"]["freedom"])
+    return Race.begin(
+        losses, top=rule.top, tie=rule.tie or DEFAULT_TIE_MARGIN, risk=rule.risk or DEFAULT_RISK, noise=noise
+    )
+
+
+def _serialize_noise(noise: SeedVariance) -> dict[str, float | None]:
+    return {"sigma": noise.sigma, "freedom": None if math.isinf(noise.freedom) else noise.freedom}
+
+
+def _read_configured_noise(rule: Promotion) -> SeedVariance | None:
+    return None if rule.noise is None else SeedVariance.from_sd(rule.noise, rule.noise_freedom or math.inf)
+
+
+def _build_risk_record(rule: Promotion, num_recipes: int, noise: SeedVariance) -> dict[str, Any]:
+    """Estimate the risk of losing a truly best configuration. If it exceeds `rule.risk`, suggest settings."""
+    assert rule.seeds is not None
+    tie, max_risk = rule.tie or DEFAULT_TIE_MARGIN, rule.risk or DEFAULT_RISK
+    risk = estimate_risk(
+        num_recipes, rule.seeds, noise, top=rule.top, carry=rule.max_promoted, tie=tie, target=max_risk
+    )
+    risk_text = f"{risk.total:.1%}" if risk.total >= 0.001 else "below 0.1%"
+    summary = (
+        f"risk of losing a true top-{rule.top} recipe, given that promote.carry keeps at most {rule.max_promoted}: "
+        f"{risk_text} (assuming normal losses with sd {noise.sigma:.2g} for all {num_recipes} recipes, and that the "
+        f"other recipes are worse by exactly {tie:g})"
+    )
+    if risk.total > max_risk:
+        fixes = [f"carry: {risk.carry}"] if risk.carry else []
+        fixes += [f"seeds: {[*rule.seeds, risk.seeds]}"] if risk.seeds else []
+        summary += f"; to lower it to {max_risk:g}, set {' or '.join(fixes) or 'a larger promote.tie'}"
+    return asdict(risk) | {"summary": summary}
+
+
+def format_race_forecast(
+    definition: CampaignDefinition, stage_forecasts: Sequence[Forecast], gpus: Mapping[str, int]
+) -> Iterator[str]:
+    """Yield the best-case and worst-case cost of a campaign with races, and warn about races with too few seeds.
+
+    Args:
+        gpus: Stage → GPUs per job.
+    """
+    races = {name: rule.seeds for name in definition.stages if (rule := definition.stages[name].promote) and rule.seeds}
+    if not races:
+        return
+    unit = (
+        "GPU-hours"
+        if all(gpus[forecast.stage] or forecast.device == "cuda" for forecast in stage_forecasts)
+        else "hours"
+    )
+    scenarios = {
+        "if every race ends at its first interim analysis": definition.min_runs,
+        "if every race needs all its seeds": definition.max_runs,
+    }
+    for scenario, count_runs in scenarios.items():
+        num_runs = {forecast.stage: count_runs(forecast.stage) for forecast in stage_forecasts}
+        stage_hours = [
+            None
+            if forecast.hours_per_run is None
+            else num_runs[forecast.stage] * forecast.hours_per_run * max(1, gpus[forecast.stage])
+            for forecast in stage_forecasts
+        ]
+        hours = "" if None in stage_hours else f", {sum(filter(None, stage_hours)):.3g} {unit}"
+        yield f"{format_count(sum(num_runs.values()), 'run')}{hours} {scenario}"
+    for name, seed_counts in races.items():
+        num_recipes, rule = definition.max_recipes(name), definition.stages[name].promote
+        if rule and num_recipes > rule.top and (noise := _read_configured_noise(rule)):
+            yield f"stages.{name}.promote: {_build_risk_record(rule, num_recipes, noise)['summary']}"
+        if rule and rule.noise is None and (num_recipes - 1) * (seed_counts[0] - 1) < 4:  # degrees of freedom
+            yield (
+                f"stages.{name}.promote.seeds: {num_recipes} recipes with {seed_counts[0]} seeds give a poor "
+                "estimate of the seed variance, so eliminations will be slow. Start with more seeds, or set "
+                "promote.noise to the standard deviation across seeds from an earlier study, such as 0.0035."
+            )

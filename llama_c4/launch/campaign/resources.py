@@ -1,0 +1,189 @@
+"""Combine the file of a campaign (a sequence of sweeps) with the launcher's settings.
+
+For training jobs, the sources from lowest to highest precedence are: the launcher's files, the campaign's `resources`,
+the stage's `resources`, the command line. Each source is read into a `Layer` (field → setting). Selection jobs, which
+only rank results, inherit the launcher's settings except the node, task, GPU, CPU, memory and time requests; the
+campaign's `select_resources` takes precedence. The merged settings are stored with the campaign, so `llama-c4 resume`
+does not need the launcher's files.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from llama_c4.config.composition.hydra_compose import compose_hydra
+from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.errors import ConfigError
+from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
+from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition
+from llama_c4.launch.campaign.driver import build_stages
+from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.settings.command_launcher import (
+    check_backend,
+    list_custom_groups,
+    split_launcher_overrides,
+    warn_about_directories,
+)
+from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP, LauncherSettings, parse_key, read_launcher
+from llama_c4.launch.settings.resources import (
+    ADDITIONAL_PARAMETERS,
+    Layer,
+    Setting,
+    build_resources,
+    check_keys,
+    dump_layer,
+    list_gpu_requests,
+    merge_layers,
+    read_layer,
+)
+from llama_c4.launch.settings.world_size import LAYOUT_FIELDS, assign_ranks, check_single_submitter, check_single_task
+from llama_c4.launch.stages import Stage
+from llama_c4.run.hydra.settings import is_job_setting
+
+TRAINING_ONLY = (
+    "gpu",
+    "gres",
+    "tres",
+    "cpus",
+    "mincpus",
+    "mem",
+    "time",
+    "exclusive",
+    "max_num_timeout",
+    "nodes",
+    "tasks",
+    "ntasks",
+)
+"""Prefixes of the fields and the sbatch and srun options that selection jobs do not inherit."""
+
+
+class ConfiguredCampaign(NamedTuple):
+    """A validated campaign whose definition holds the final resources of all jobs; `on` is the launcher's name."""
+
+    definition: CampaignDefinition
+    folder: Path
+    on: str
+    candidates: dict[str, list[CandidateRun]]
+    stages: list[Stage]
+
+
+def configure_campaign(
+    file: Path,
+    overrides: Sequence[str],
+    *,
+    outputs: Path,
+    folder: Path | None = None,
+    on: str | None = None,
+    default_launcher: str | None = None,
+) -> ConfiguredCampaign:
+    """Compose all runs of a campaign and determine its launcher and resources, without writing anything.
+
+    Args:
+        file: A campaign file, or the name of a built-in campaign.
+        overrides: Run settings, config folders, the launcher, its settings and Hydra's job settings, from the command
+            line.
+        outputs: The root output directory.
+        folder: The campaign's folder; None means `outputs/campaigns/NAME`.
+        on: The launcher given with `--on`, if any.
+        default_launcher: Used if neither the command line nor a config file selects a launcher.
+    Raises:
+        ConfigError: An override, the file or one of its runs is invalid.
+    """
+    job_settings = [override for override in overrides if is_job_setting(parse_key(override))]
+    overrides, run_overrides = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
+    definition = add_overrides(find_and_load_definition(file, split_config_dirs(overrides)[0]), run_overrides)
+    folder = folder or outputs / "campaigns" / definition.name
+    launcher_choice = [override for override in overrides if parse_key(override) == LAUNCHER_GROUP]
+    job_settings += list_custom_groups(overrides)
+    compose_hydra(
+        [*split_config_dirs(overrides)[0], *launcher_choice, *job_settings]
+    )  # reports errors once, not per stage
+    candidates = compose_candidates(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
+    config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
+    if default_launcher and not launcher_choice and config.hydra.runtime.choices[LAUNCHER_GROUP] == "basic":
+        launcher_choice = [f"{LAUNCHER_GROUP}={default_launcher}"]
+    launchers = {
+        name: read_launcher(overrides, [[*run.overrides, *launcher_choice, *job_settings] for run in runs])
+        for name, runs in candidates.items()
+    }
+    backend, *other_backends = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
+    if other_backends:
+        raise ConfigError(
+            f"The stages select the launchers {backend} and {other_backends[0]}. Select one with {LAUNCHER_GROUP}=NAME."
+        )
+    layers = _merge_resources(definition, backend, launchers)
+    resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
+    check_single_submitter("the same campaign")
+    check_single_task(resources[SELECTION_JOB_PREFIX], "selection jobs")
+    for name, runs in candidates.items():
+        try:
+            assigned = assign_ranks(backend, resources[name], runs)
+        except ConfigError as error:
+            raise ConfigError(*(f"stages.{name}: {message}" for message in error.messages)) from error
+        for field in LAYOUT_FIELDS:
+            if (value := getattr(assigned, field)) != getattr(resources[name], field):
+                layers[name][field] = Setting(field, value, value)
+        resources[name] = assigned
+    definition = _store_resources(definition, layers)
+    # Same values as the stored resources, but these also record how the user wrote each setting, for error messages.
+    stages = [  # `STAGE@N` names a later round of seeds of STAGE, and gets that stage's resources
+        dataclasses.replace(
+            stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECTION_JOB_PREFIX])
+        )
+        for stage in build_stages(definition, on=backend)
+    ]
+    warn_about_directories(config, f"the campaign writes to {folder} (see --folder)")
+    return ConfiguredCampaign(definition, folder, backend, candidates, stages)
+
+
+def _merge_resources(
+    definition: CampaignDefinition, backend: str, launchers: Mapping[str, LauncherSettings]
+) -> dict[str, Layer]:
+    """Return the settings of each stage's training jobs.
+
+    The settings of the selection jobs are under the key `SELECTION_JOB_PREFIX`.
+    """
+    campaign_layer, layers = read_layer(backend, definition.resources, "resources."), {}
+    for name, (_, files, command_line) in launchers.items():
+        if errors := check_keys(backend, files | command_line):
+            raise ConfigError(*errors.values())
+        stage_layer = read_layer(backend, definition.stages[name].resources, f"stages.{name}.resources.")
+        layers[name] = merge_layers(files, campaign_layer, stage_layer, command_line)
+    launcher = next(iter(launchers.values()))
+    training_layer = merge_layers(launcher.files, launcher.command_line)
+    selection_layer = {field: setting for field, setting in training_layer.items() if not _is_training_only(field)}
+    if (srun_args := selection_layer.get("srun_args")) and isinstance(srun_args.value, list):
+        selection_layer["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
+    if any(map(list_gpu_requests, layers.values())):
+        selection_layer |= read_layer(backend, {"gpus": 0}, "select_resources.")
+    layers[SELECTION_JOB_PREFIX] = merge_layers(
+        selection_layer, read_layer(backend, definition.select_resources, "select_resources.")
+    )
+    return layers
+
+
+def _is_training_only(name: str) -> bool:
+    return name.removeprefix(f"{ADDITIONAL_PARAMETERS}.").removeprefix("--").startswith(TRAINING_ONLY)
+
+
+def _filter_srun_args(arguments: Sequence[Any]) -> list[str]:
+    """Remove the options, and their values, that request resources which a selection job does not have."""
+    filtered, keep_option = [], True
+    for argument in map(str, arguments):
+        if argument.startswith("-"):
+            keep_option = not (_is_training_only(argument) or argument.startswith(("-c", "-G")))
+        if keep_option:
+            filtered.append(argument)
+    return filtered
+
+
+def _store_resources(definition: CampaignDefinition, layers: Mapping[str, Layer]) -> CampaignDefinition:
+    stages = {
+        name: dataclasses.replace(cast("Any", stage), resources=dump_layer(layers[name]))
+        for name, stage in definition.stages.items()
+    }
+    changes = {"stages": stages, "resources": {}, "select_resources": dump_layer(layers[SELECTION_JOB_PREFIX])}
+    return cast("CampaignDefinition", dataclasses.replace(cast("Any", definition), **changes))

@@ -1,0 +1,226 @@
+"""Collect a campaign's results: runs, rankings, promotions, cost and presets.
+
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
+(`recipe` in the code) is one combination of the swept values, and a preset is an experiment file that reproduces it. A
+race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.
+Everything is read from the campaign's folder on demand, so results are also available while the campaign is running.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.formatting import current_timestamp
+from llama_c4.launch.campaign.driver import Campaign
+from llama_c4.launch.campaign.forecast import read_warnings
+from llama_c4.launch.campaign.outcomes import build_outcome, read_summary
+from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER
+from llama_c4.launch.campaign.plans import PlannedRun, read_plan
+from llama_c4.launch.campaign.preset import format_preset
+from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
+from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
+from llama_c4.launch.campaign.select import read_selection
+from llama_c4.launch.campaign.significance import StageSignificance, assess_significance
+from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
+from llama_c4.storage.metrics.records import to_strict
+from llama_c4.studies.results.run_summary import RunSummary
+
+
+@dataclass(frozen=True, kw_only=True)
+class StageResult:
+    """The current results of a stage.
+
+    Attributes:
+        rounds: Round name → (run, summary or None if not started) pairs. Rounds whose runs are not chosen yet are
+            omitted.
+        ranking: The current ranking. In a race, it uses the runs up to the latest interim analysis.
+        analyses: The interim analyses of a race.
+        selection: The contents of selection.json, which lists the promoted configurations; None until they are chosen,
+            and for the last stage.
+        warnings: Warnings that the stage's learning rates probably miss the optimum.
+    """
+
+    name: str
+    rounds: Mapping[str, Sequence[tuple[PlannedRun, RunSummary | None]]]
+    ranking: Sequence[RankedRecipe]
+    analyses: Sequence[InterimAnalysis]
+    selection: Mapping[str, Any] | None
+    warnings: Sequence[str] = ()
+
+    @property
+    def runs(self) -> list[tuple[PlannedRun, RunSummary | None]]:
+        return [run for runs in self.rounds.values() for run in runs]
+
+    @property
+    def promoted(self) -> Sequence[Mapping[str, Any]]:
+        return self.selection["promoted"] if self.selection else ()
+
+    @property
+    def late_recipes(self) -> list[RankedRecipe]:
+        """The configurations whose runs finished only after the selection, too late to be promoted."""
+        if self.selection is None:
+            return []
+        missing = [ranked["recipe"] for ranked in self.selection["missing"]]
+        return [ranked for ranked in self.ranking if ranked.rank is not None and dict(ranked.recipe) in missing]
+
+    def get_verdict(self, recipe: Mapping[str, Any]) -> str:
+        """Return the latest interim analysis's verdict on a configuration, or "" if there is none."""
+        verdicts = [
+            entry["said"]  # the verdict as text
+            for analysis in self.analyses
+            for entry in analysis["recipes"]
+            if entry["recipe"] == dict(recipe)
+        ]
+        return verdicts[-1] if verdicts else ""
+
+    def list_reasons(self, ranked: RankedRecipe) -> list[str]:
+        """List the reasons why runs of a configuration have no loss, unless a race's verdict already includes them."""
+        reasons = [f"{label}: {reason}" for label, reason in ranked.reasons.items()]
+        return [] if self.get_verdict(ranked.recipe) else reasons
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cost:
+    """The total cost of some runs, including failed runs. `targets` is the number of tokens trained on."""
+
+    runs: int
+    targets: int
+    training_hours: float
+    elapsed_hours: float
+
+
+def read_results(campaign: Campaign) -> list[StageResult]:
+    """Read the current results of every stage. Raises CheckpointError if a campaign file is corrupt."""
+    return [_read_stage_result(campaign, stage) for stage in campaign.definition.stages]
+
+
+def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
+    definition, folder = campaign.definition, campaign.folder
+    plans = {round_.name: read_plan(folder, round_.name) for round_ in definition.list_rounds(stage)}
+    rounds = {
+        name: [(run, read_summary(folder, run)) for run in plan] for name, plan in plans.items() if plan is not None
+    }
+    analyses = read_analyses(folder, stage, definition.stages[stage].promote)
+    outcomes = [build_outcome(*pair) for runs in list(rounds.values())[: max(1, len(analyses))] for pair in runs]
+    ranking = rank_by_loss(outcomes, ties=definition.get_tie_breakers(stage))
+    return StageResult(
+        name=stage,
+        rounds=rounds,
+        ranking=ranking,
+        analyses=analyses,
+        selection=read_selection(folder, stage),
+        warnings=read_warnings(folder, stage),
+    )
+
+
+def assess_results(stages: Sequence[StageResult]) -> dict[str, StageSignificance]:
+    """Return stage name → significance tests. A race's promotions are skipped, since the race already tested them."""
+    return assess_significance(
+        {stage.name: (stage.ranking, () if stage.analyses else stage.promoted) for stage in stages}
+    )
+
+
+def compute_cost(stages: Sequence[StageResult]) -> Cost:
+    """Sum the cost of all started runs in the stages."""
+    runs = [summary for stage in stages for _, summary in stage.runs if summary is not None]
+    return Cost(
+        runs=len(runs),
+        targets=sum(run.targets or 0 for run in runs),
+        training_hours=sum(run.seconds("training_seconds") or 0 for run in runs) / 3600,
+        elapsed_hours=sum(run.seconds("elapsed_seconds") or 0 for run in runs) / 3600,
+    )
+
+
+def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Path]:
+    """Write comparison.json and the presets, and return their paths."""
+    written = [campaign.folder / COMPARISON_FILE]
+    write_json(written[0], build_comparison(campaign, stages))
+    presets = build_presets(campaign, stages)
+    if presets:
+        make_folder(campaign.folder / PRESETS_FOLDER)
+    for stale in {p.stem for p in (campaign.folder / PRESETS_FOLDER).glob("*.yaml")} - presets.keys():
+        (campaign.folder / PRESETS_FOLDER / f"{stale}.yaml").unlink()
+    for name, text in presets.items():
+        written.append(campaign.folder / PRESETS_FOLDER / f"{name}.yaml")
+        write_text(written[-1], text)
+    return written
+
+
+def build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
+    """Build the contents of comparison.json."""
+    significance = assess_results(stages)
+    return {
+        "campaign": campaign.definition.name,
+        "folder": str(campaign.folder),
+        "on": campaign.on,
+        "time": current_timestamp(),
+        # "shown" holds the results of the significance tests.
+        "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],
+        "cost": dataclasses.asdict(compute_cost(stages)),
+    }
+
+
+def _serialize_stage(stage: StageResult) -> dict[str, Any]:
+    return {
+        "stage": stage.name,
+        "runs": [_serialize_run(run, summary) for run, summary in stage.runs],
+        "ranking": [dataclasses.asdict(ranked) for ranked in stage.ranking],
+        "looks": stage.analyses,  # the interim analyses
+        "selection": stage.selection,
+        "late": [ranked.recipe for ranked in stage.late_recipes],
+        "cost": dataclasses.asdict(compute_cost([stage])),
+    }
+
+
+def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any]:
+    run_outcome = build_outcome(run, summary)
+    record: dict[str, Any] = {
+        "label": run.label,
+        "run": run.run,
+        "recipe": run.recipe,
+        "seed": run.seed,
+        "loss": run_outcome.loss,
+        "reason": run_outcome.reason,
+    }
+    if summary is not None:
+        record |= {
+            "state": summary.state,
+            "best_subset_loss": summary.best_subset_loss,  # lowest periodic loss on the validation subset
+            "num_parameters": summary.num_parameters,
+            "targets": summary.targets,
+            "total_targets": summary.total_targets,
+            "targets_per_second": summary.rate,
+            "training_seconds": summary.seconds("training_seconds"),
+            "elapsed_seconds": summary.seconds("elapsed_seconds"),
+            "peak_memory_bytes": summary.peak_memory_bytes,
+        }
+    return to_strict(record)  # non-finite numbers become null
+
+
+def build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, str]:
+    """Return preset name → YAML text, for all promoted configurations and the best configuration of the last stage."""
+    presets: dict[str, str] = {}
+    for stage in stages:
+        is_last = campaign.definition.next_stage(stage.name) is None
+        exported_recipes: list[Mapping[str, Any]] = []
+        for ranked in stage.ranking:
+            promoted_recipe = {key: ranked.recipe[key] for key in campaign.definition.promoted_keys(stage.name)}
+            needs_preset = (
+                ranked.rank == 1
+                if is_last
+                else promoted_recipe in stage.promoted and promoted_recipe not in exported_recipes
+            )
+            if ranked.rank is None or not needs_preset:
+                continue
+            exported_recipes.append(promoted_recipe)
+            run = next(run for run, _ in stage.runs if run.recipe == ranked.recipe)
+            name = f"{campaign.definition.name}-{stage.name}-{ranked.rank}"
+            comment = (
+                f"Campaign {campaign.definition.name}, stage {stage.name}, rank {ranked.rank}: {ranked.loss} nats."
+            )
+            presets[name] = format_preset(campaign.folder / run.config, run.overrides, comment=comment)
+    return presets

@@ -1,0 +1,228 @@
+"""The schema of a campaign file: a sequence of sweeps (stages), each of which promotes its best configurations.
+
+A *configuration* (`recipe` in the code) is one combination of the swept values: the stage's grid axes, and the settings
+promoted from the previous stage. All other settings are shared by the runs of a stage. A configuration is *complete*
+once it has a finite loss for every seed. A *race* is a stage that adds seeds in rounds and eliminates configurations at
+an interim analysis after each round; see `llama_c4.studies.stats.race`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+from collections.abc import Callable
+from itertools import pairwise, product
+from typing import Annotated, Any, cast
+
+from pydantic import Field, TypeAdapter
+from pydantic.dataclasses import dataclass
+
+from llama_c4.config.schema import STRICT_VALIDATION, Seed
+from llama_c4.launch.campaign.promotion import restrict_recipe, serialize_recipe
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+
+DEFAULT_TIE_BREAKERS = ("optim.lr", "optim.weight_decay", "optim.beta2")
+"""Default tie-breakers for exactly equal losses: the lower value of the first differing key wins."""
+SELECTION_JOB_PREFIX = "select-"
+"""Name prefix of the selection job, which ranks a round's runs and decides which configurations continue."""
+
+NonEmptyStr = Annotated[str, Field(min_length=1)]
+PositiveInt = Annotated[int, Field(gt=0)]
+_frozen = dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)
+
+
+@_frozen
+class Promotion:
+    """The rule that selects the configurations for the next stage.
+
+    Attributes:
+        top: Number of configurations to promote.
+        keys: The settings that are passed on to the next stage; null means all. Configurations that agree on these
+            settings count once, with their best loss.
+        ties: Tie-breaker keys. On equal losses, the configuration with the lower value of the first differing key wins.
+            If no key differs, the configuration listed first in the file wins.
+        min_ok: Minimum number of complete configurations; with fewer, nothing is promoted. Null means `top`, and in a
+            race it also requires every run to have finished or diverged.
+        seeds: If set, the stage is a race, and these are the cumulative numbers of seeds per configuration at its
+            interim analyses. Null ranks the configurations once, on all seeds.
+        tie: Race only: the loss difference, in nats per token, below which configurations count as equivalent. Null
+            means 0.005.
+        risk: Race only: the allowed probability of wrongly eliminating one of the `top` truly best configurations.
+            Truncation to `carry` configurations is not counted. Null means 0.05.
+        carry: Race only: the maximum number of promoted configurations. If more survive, those with the lowest mean
+            losses are promoted. Null means twice `top`.
+        noise: Race only: the standard deviation of the loss across seeds, from an earlier study. If null, it is
+            estimated at the first interim analysis.
+        noise_freedom: The degrees of freedom of `noise`. Null treats `noise` as exact.
+    """
+
+    top: PositiveInt
+    keys: tuple[NonEmptyStr, ...] | None = None
+    ties: tuple[NonEmptyStr, ...] = DEFAULT_TIE_BREAKERS
+    min_ok: PositiveInt | None = None
+    seeds: tuple[PositiveInt, ...] | None = None
+    tie: float | None = Field(
+        default=None, gt=0, description=f"the equivalence margin in nats, such as {DEFAULT_TIE_MARGIN}"
+    )
+    risk: float | None = Field(default=None, gt=0, lt=0.5, description="the probability of losing a top recipe")
+    carry: PositiveInt | None = None
+    noise: float | None = Field(default=None, gt=0, description="the standard deviation across seeds, in nats")
+    noise_freedom: PositiveInt | None = None
+
+    @property
+    def min_complete(self) -> int:
+        """Minimum number of complete configurations; with fewer, nothing is promoted."""
+        return self.top if self.min_ok is None else self.min_ok
+
+    @property
+    def max_promoted(self) -> int:
+        """Maximum number of promoted configurations."""
+        return self.top if self.seeds is None else self.carry or 2 * self.top
+
+
+@_frozen
+class StageDefinition:
+    """One sweep of a campaign.
+
+    Attributes:
+        overrides: Command-line overrides shared by all runs of the stage.
+        axes: Key or config group → values. Every combination is run for every configuration promoted into this stage.
+        seeds: Each configuration is run once per seed and ranked by its mean loss. Null uses the campaign's seeds. If a
+            race needs more seeds, it uses the integers that follow the largest listed seed.
+        resources: Resources of each job, overriding the campaign's.
+        promote: The promotion rule; null for the last stage.
+    """
+
+    overrides: tuple[NonEmptyStr, ...] = ()
+    axes: dict[str, tuple[Any, ...]] = Field(default_factory=dict)
+    seeds: tuple[Seed, ...] | None = None
+    resources: dict[str, Any] = Field(default_factory=dict)
+    promote: Promotion | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Round:
+    """The runs of a stage that start together: all of them or, in a race, those between two interim analyses.
+
+    Attributes:
+        name: The name of the job array: `STAGE` for the first round, then `STAGE@N` with N seeds per configuration in
+            total.
+        seeds: The seeds that every configuration is run with in this round.
+    """
+
+    name: str
+    seeds: tuple[int, ...]
+
+
+@_frozen
+class CampaignDefinition:
+    """The contents of a campaign file.
+
+    Attributes:
+        overrides: Overrides shared by all runs. A stage's overrides take precedence.
+        seeds: The default seeds of the stages.
+        resources: Resources of each training job, overriding the launcher's settings.
+        select_resources: Resources of each selection job, which ranks a stage's runs and promotes the best.
+    """
+
+    name: NonEmptyStr
+    overrides: tuple[NonEmptyStr, ...] = ()
+    seeds: tuple[Seed, ...] | None = None
+    resources: dict[str, Any] = Field(default_factory=dict)
+    select_resources: dict[str, Any] = Field(default_factory=dict)
+    stages: dict[str, StageDefinition]
+
+    def list_seeds(self, stage: str) -> tuple[int, ...]:
+        """List a stage's seeds. For a race, these are all seeds up to the last interim analysis."""
+        listed, promote = self.stages[stage].seeds or self.seeds or (), self.stages[stage].promote
+        num_missing = promote.seeds[-1] - len(listed) if listed and promote and promote.seeds else 0
+        return (*listed, *range(max(listed, default=0) + 1, max(listed, default=0) + 1 + num_missing))
+
+    def list_rounds(self, stage: str) -> list[Round]:
+        """List the rounds of a stage. Only a race has more than one."""
+        promote, seeds = self.stages[stage].promote, self.list_seeds(stage)
+        if promote is None or promote.seeds is None:
+            return [Round(stage, seeds)]
+        return [
+            Round(f"{stage}@{end}" if start else stage, seeds[start:end])
+            for start, end in pairwise((0, *promote.seeds))
+        ]
+
+    def get_tie_breakers(self, stage: str) -> tuple[str, ...]:
+        """Return the keys that break ties between equal losses in a stage."""
+        promote = self.stages[stage].promote
+        return DEFAULT_TIE_BREAKERS if promote is None else promote.ties
+
+    def locate_round(self, name: str) -> tuple[str, int]:
+        """Return the stage of a round, and the round's index in it."""
+        return next(
+            (stage, index)
+            for stage in self.stages
+            for index, round_ in enumerate(self.list_rounds(stage))
+            if round_.name == name
+        )
+
+    def next_stage(self, stage: str) -> str | None:
+        """Return the name of the following stage, or None for the last stage."""
+        names = list(self.stages)
+        index = names.index(stage) + 1
+        return names[index] if index < len(names) else None
+
+    def previous_stage(self, stage: str) -> str | None:
+        """Return the name of the preceding stage, or None for the first stage."""
+        names = list(self.stages)
+        index = names.index(stage)
+        return names[index - 1] if index else None
+
+    def inherited_keys(self, stage: str) -> tuple[str, ...]:
+        """Return the swept keys whose values a stage receives from the previous stage."""
+        previous = self.previous_stage(stage)
+        return self.promoted_keys(previous) if previous else ()
+
+    def recipe_keys(self, stage: str) -> tuple[str, ...]:
+        """Return the keys of a stage's configurations: the inherited keys, then the stage's axes."""
+        return (*self.inherited_keys(stage), *self.stages[stage].axes)
+
+    def promoted_keys(self, stage: str) -> tuple[str, ...]:
+        """Return the swept keys whose values a stage passes on to the next stage."""
+        promote, keys = self.stages[stage].promote, self.recipe_keys(stage)
+        return keys if promote is None or promote.keys is None else tuple(k for k in keys if k in promote.keys)
+
+    def list_possible_recipes(self, stage: str) -> list[dict[str, Any]]:
+        """List every configuration that a stage could run, whichever are promoted. The last axis varies fastest."""
+        axes = self.stages[stage].axes
+        grid = [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
+        previous = self.previous_stage(stage)
+        inherited = self.list_possible_promotions(previous) if previous else [{}]
+        return [{**promoted, **axis_values} for promoted in inherited for axis_values in grid]
+
+    def list_possible_promotions(self, stage: str) -> list[dict[str, Any]]:
+        """List the distinct configurations that a stage could promote, restricted to the promoted keys."""
+        partial_recipes = (
+            restrict_recipe(recipe, self.promoted_keys(stage)) for recipe in self.list_possible_recipes(stage)
+        )
+        return list({serialize_recipe(recipe): recipe for recipe in partial_recipes}.values())
+
+    def max_recipes(self, stage: str) -> int:
+        """Return the maximum number of configurations that a stage runs."""
+        return self._count_recipes(stage, lambda rule: rule.max_promoted)
+
+    def max_runs(self, stage: str) -> int:
+        """Return the maximum number of runs in a stage, which is the number of jobs to submit."""
+        return self.max_recipes(stage) * len(self.list_seeds(stage))
+
+    def min_runs(self, stage: str) -> int:
+        """Return the number of runs in a stage if every race is decided at its first interim analysis."""
+        return self._count_recipes(stage, lambda rule: rule.top) * len(self.list_rounds(stage)[0].seeds)
+
+    def _count_recipes(self, stage: str, num_promoted: Callable[[Promotion], int]) -> int:
+        grid_size, previous = math.prod(map(len, self.stages[stage].axes.values())), self.previous_stage(stage)
+        rule = self.stages[previous].promote if previous else None
+        if previous is None or rule is None:
+            return grid_size
+        return grid_size * min(num_promoted(rule), len(self.list_possible_promotions(previous)))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Convert the definition to plain nested values, from which `parse_definition` restores it exactly."""
+        return cast("dict[str, Any]", json.loads(TypeAdapter(CampaignDefinition).dump_json(self)))

@@ -1,0 +1,109 @@
+"""The selection job between two stages (sweeps) of a campaign, which promotes the best hyperparameter configurations.
+
+The job starts when all runs of its stage have ended in any state, so it checks whether enough configurations have a
+loss for every seed. It writes selection.json once and never changes it, then derives the next stage's plan (its list of
+runs) from that file. A job that dies between the two writes, or is restarted, therefore produces the same plan.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.formatting import current_timestamp
+from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.launch.campaign.forecast import forecast_stage
+from llama_c4.launch.campaign.outcomes import read_outcomes
+from llama_c4.launch.campaign.paths import DEFINITION_FILE, selection_file, stage_folder
+from llama_c4.launch.campaign.plans import select_candidates, write_plan
+from llama_c4.launch.campaign.promotion import format_too_few_error, promote, rank_by_loss
+from llama_c4.launch.campaign.race import analyse_round, list_survivors, read_analyses
+from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.runtime.folder_lock import FolderLock
+
+logger = get_logger(__name__)
+
+
+def select_slot(folder: Path, stage: str, slot: int) -> None:
+    """Rank the runs that this selection job waited for, and write the plan of the next stage.
+
+    In a race (a stage that adds seeds in rounds) that is not decided yet, write the plan of the next round instead.
+
+    Args:
+        folder: The campaign's folder.
+        stage: The selection job's name, `select-NAME`, where NAME is the stage or round to rank.
+        slot: The job's index, which is unused because a selection is a single job.
+    Raises:
+        TrainingError: Too few configurations have a loss for every seed. Nothing was decided.
+        CheckpointError: The campaign folder is corrupt, or another process is selecting from the stage.
+    """
+    folder = Path(folder)
+    definition = load_definition(folder / DEFINITION_FILE)
+    source_stage, round_index = definition.locate_round(stage.removeprefix(SELECTION_JOB_PREFIX))
+    next_stage, later_rounds = (
+        definition.next_stage(source_stage),
+        definition.list_rounds(source_stage)[round_index + 1 :],
+    )
+    assert next_stage is not None
+    with FolderLock(stage_folder(folder, source_stage)):
+        analysis = analyse_round(definition, folder, source_stage, round_index)
+        if analysis is not None and analysis["next"]:  # "next": the seeds of the next round; empty if the race is over
+            keys = definition.recipe_keys(source_stage)
+            runs = select_candidates(folder, source_stage, list_survivors(analysis), keys=keys, seeds=analysis["next"])
+            write_plan(folder, later_rounds[0].name, runs)
+            return
+        for skipped_round in later_rounds:
+            write_plan(folder, skipped_round.name, [])
+        selection = read_selection(folder, source_stage)
+        if selection is None:
+            selection = build_selection(definition, folder, source_stage)
+            write_json(selection_file(folder, source_stage), selection)
+        keys, seeds = definition.inherited_keys(next_stage), definition.list_rounds(next_stage)[0].seeds
+        runs = select_candidates(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
+        forecast_stage(folder, next_stage, runs)  # before the plan, without which no run can start
+        write_plan(folder, next_stage, runs)
+    logger.info(f"{source_stage} → {next_stage}: {len(selection['promoted'])} recipes promoted")
+
+
+def build_selection(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str, Any]:
+    """Build the contents of selection.json from a stage's current results.
+
+    Raises:
+        TrainingError: Too few configurations have a loss for every seed.
+        CheckpointError: The stage has no plan.
+    """
+    rule = definition.stages[stage].promote
+    assert rule is not None
+    analyses = read_analyses(folder, stage, rule)
+    ranking = rank_by_loss(read_outcomes(definition, folder, stage, rounds=max(1, len(analyses))), ties=rule.ties)
+    complete = [entry for entry in ranking if entry.rank is not None]
+    if not analyses and len(complete) < rule.min_complete:
+        raise TrainingError(format_too_few_error(stage, ranking, rule.min_complete))
+    keys = definition.promoted_keys(stage)
+    return {
+        "stage": stage,
+        "next": definition.next_stage(stage),
+        "time": current_timestamp(),
+        "rule": {"top": rule.top, "keys": list(keys), "ties": list(rule.ties), "min_ok": rule.min_complete},
+        "promoted": list_survivors(analyses[-1]) if analyses else promote(ranking, top=rule.top, keys=keys),
+        "ranks": [dataclasses.asdict(entry) for entry in complete],
+        "missing": [dataclasses.asdict(entry) for entry in ranking if entry.rank is None],
+    }
+
+
+def read_selection(folder: Path, stage: str) -> Mapping[str, Any] | None:
+    """Read a stage's selection, or return None if it is not made yet. Raises CheckpointError if it is corrupt."""
+    path = selection_file(folder, stage)
+    if not path.exists():
+        return None
+    selection = read_json(path)
+    if not isinstance(selection, dict) or not {"promoted", "ranks", "missing"} <= set(selection):
+        raise CheckpointError(
+            f"{path} is not a valid selection. It was modified after it was written; restore the original."
+        )
+    return selection

@@ -1,0 +1,134 @@
+"""Test whether the loss differences between the configurations of a campaign stage (a sweep) are significant.
+
+A configuration (`recipe` in the code) is one combination of the swept values. The best configurations of a stage are
+promoted to the next stage. Fields named `noise` hold the seed variance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from statistics import fmean
+from typing import Any
+
+from llama_c4.launch.campaign.promotion import RankedRecipe, Recipe, serialize_recipe
+from llama_c4.storage.metrics.records import to_strict
+from llama_c4.studies.method_descriptions import describe_methods, format_interval, format_test
+from llama_c4.studies.ranking import format_seed_variance, summarize_ranking
+from llama_c4.studies.results.labels import build_run_labels, disambiguate
+from llama_c4.studies.stats.t_tests import max_sd_for_significance
+from llama_c4.studies.study import RankingEntry, Study, share_noise
+
+
+@dataclass(frozen=True)
+class StageSignificance:
+    """The significance tests of one stage.
+
+    Attributes:
+        names: Serialized configuration → its label in the ranking.
+        decision: A sentence that compares the worst promoted configuration with the best rejected one; empty if either
+            is missing.
+    """
+
+    study: Study
+    names: Mapping[str, str]
+    decision: str
+
+    @property
+    def sentences(self) -> list[str]:
+        """The text summary: the ranking, the statistical methods, any warnings, and `decision`."""
+        study = self.study
+        methods = [describe_methods(study.contrasts.values())] if study.contrasts else []
+        warnings = [f"Warning: {warning}." for warning in study.warnings]
+        return [*summarize_ranking(study), *methods, *warnings, *filter(None, [self.decision])]
+
+    @property
+    def remarks(self) -> list[str]:
+        """Notes for the ranking table: the source of the seed variance, if it is borrowed, and `decision`."""
+        return list(filter(None, [self.study.noise_source and format_seed_variance(self.study), self.decision]))
+
+    def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
+        """Return a configuration's entry in the ranking, or None if one of its seeds has no loss."""
+        label = self.names.get(serialize_recipe(recipe))
+        return None if label is None else self.study.entries.get(label)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Convert the findings to JSON values.
+
+        Returns:
+            `places` (the ranking's rows), `noise` (the seed variance), `lender` (the stage that the variance is
+            borrowed from, if any) and `said` (the text summary).
+        """
+        seed_variance = None if self.study.noise is None else to_strict(asdict(self.study.noise))
+        return {
+            "places": [asdict(entry) for entry in self.study.ranking],
+            "noise": seed_variance,
+            "lender": self.study.noise_source,
+            "said": self.sentences,
+        }
+
+
+def assess_significance(
+    stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]],
+) -> dict[str, StageSignificance]:
+    """Test the ranking and the promotions of every stage.
+
+    If a stage cannot estimate its seed variance, it borrows the estimate of the stage with the most degrees of freedom.
+
+    Args:
+        stages: Stage name → its ranking and its promoted configurations.
+    """
+    recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
+    studies = share_noise(
+        [
+            Study.from_losses({label: entry.losses for label, entry in recipes.items()}, name=f"stage {name}")
+            for name, recipes in recipes_by_stage.items()
+        ]
+    )
+    results = {}
+    for (name, recipes), study in zip(recipes_by_stage.items(), studies, strict=True):
+        names = {serialize_recipe(entry.recipe): label for label, entry in recipes.items()}
+        results[name] = StageSignificance(study, names, _describe_cutoff(study, recipes, stages[name][1]))
+    return results
+
+
+def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
+    """Label the configurations that have a loss for every seed by the settings that distinguish them."""
+    complete = [entry for entry in entries if entry.rank is not None]
+    recipes = [entry.recipe for entry in complete]
+    names = disambiguate(
+        build_run_labels(recipes), lambda indices: [serialize_recipe(recipes[index]) for index in indices]
+    )
+    return dict(zip(names, complete, strict=True))
+
+
+def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
+    """Check whether a configuration agrees with `partial_recipe` on every key of `partial_recipe`."""
+    return all(recipe.get(key) == value for key, value in partial_recipe.items())
+
+
+def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
+    """Compare the worst promoted and the best rejected configuration in a sentence; return "" if either is missing."""
+    promoted_labels = [
+        next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)
+        for partial_recipe in promoted
+    ]
+    selected = [name for name in entries if name in promoted_labels]
+    rejected = [
+        name
+        for name, entry in entries.items()
+        if not any(matches_recipe(partial_recipe, entry.recipe) for partial_recipe in promoted)
+    ]
+    if not selected or not rejected:
+        return ""
+    promoted_losses, rejected_losses = study.losses[selected[-1]], study.losses[rejected[0]]
+    gap = fmean(rejected_losses.values()) - fmean(promoted_losses.values())
+    text = f"{selected[-1]} was promoted and {rejected[0]} was not"
+    if (contrast := study.contrast(selected[-1], rejected[0])) is None:
+        return (
+            f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
+            f"{max_sd_for_significance(gap, len(promoted_losses), len(rejected_losses)):.4f}."
+        )
+    estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
+    verdict = "significant" if contrast.verdict() == "shown" else "not significant"
+    return f"{text}: {estimate}, {verdict} ({format_test(contrast)})."

@@ -1,0 +1,128 @@
+"""The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file.
+
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
+(`recipe` in the code) is one combination of the swept values. A race is a stage that eliminates configurations as it
+adds seeds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from llama_c4.config.formatting import format_count
+from llama_c4.launch.campaign.candidates import recipe_to_overrides
+from llama_c4.launch.campaign.outcomes import build_outcome
+from llama_c4.launch.campaign.race import format_risk
+from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
+from llama_c4.launch.campaign.significance import StageSignificance, matches_recipe
+from llama_c4.launch.stages import SlotStatus
+from llama_c4.storage.metrics import formatting
+from llama_c4.storage.metrics.formatting import align_columns
+from llama_c4.studies.ranking import format_loss_with_ci
+
+
+def format_recipe(recipe: Mapping[str, Any]) -> str:
+    return " ".join(recipe_to_overrides(recipe))
+
+
+def format_status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageResult]) -> str:
+    """Format the number of jobs per state for each stage, followed by one row per job."""
+    states: dict[str, Counter[str]] = {}
+    for status in statuses:
+        states.setdefault(status.stage, Counter())[status.state] += 1
+    summary = [(stage, ", ".join(f"{n} {state}" for state, n in counts.items())) for stage, counts in states.items()]
+    rows = [("stage", "index", "state", "attempts", "job id", "done", "loss", "run", "reason")]
+    for status in statuses:
+        rows.append(
+            (
+                status.stage,
+                str(status.slot),  # the job's index in its stage
+                status.state,
+                str(status.starts),
+                status.job or "",
+                *_format_run_columns(status, stages),
+            )
+        )
+    races = [race for stage in stages if (race := _format_race(stage))]
+    warnings = [f"{stage.name}: warning: {warning}" for stage in stages for warning in stage.warnings]
+    return "\n\n".join([align_columns(summary), align_columns(rows), *races, *warnings])
+
+
+def _format_race(stage: StageResult) -> str:
+    """Format a race's verdict on each configuration, or return "" if the stage is not a race."""
+    verdicts = {
+        format_recipe(entry.recipe): stage.get_verdict(entry.recipe) for entry in stage.ranking if stage.analyses
+    }
+    lines = [*(f"{recipe}: {verdict}" for recipe, verdict in verdicts.items()), *format_risk(stage.analyses)]
+    return "\n".join(formatting.escape_control_characters(f"{stage.name}: {line}") for line in lines)
+
+
+def _format_run_columns(status: SlotStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:
+    """Return the progress, loss, label and status reason of a job's run. A job without a run has only a reason."""
+    runs = next((stage.rounds[status.stage] for stage in stages if status.stage in stage.rounds), ())
+    first_line = status.reason.splitlines()[0] if status.reason else ""
+    if status.slot >= len(runs):
+        return "", "", "", formatting.escape_control_characters(first_line)
+    run, summary = runs[status.slot]
+    run_outcome = build_outcome(run, summary)
+    # `targets` counts tokens.
+    progress = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)
+    has_failed = status.state in ("failed", "diverged", "cancelled")
+    reason = (run_outcome.reason or first_line) if has_failed else first_line
+    return progress, formatting.format_loss(run_outcome.loss), run.label, formatting.escape_control_characters(reason)
+
+
+def format_rankings(stages: Sequence[StageResult]) -> str:
+    """Format each stage's ranking with its promotions, tie-breaks and missing runs, followed by the total cost."""
+    significance = assess_results(stages)
+    tables = [_format_stage_ranking(stage, significance[stage.name]) for stage in stages if stage.runs]
+    cost = compute_cost(stages)
+    hours = f"{cost.training_hours:.3g} hours of training, {cost.elapsed_hours:.3g} in total"
+    return "\n\n".join(
+        [*tables, f"cost: {format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, {hours}"]
+    )
+
+
+def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -> str:
+    rows = [("rank", "loss", "min subset loss", "recipe", "")]
+    for entry in stage.ranking:
+        rank = "–" if entry.rank is None else str(entry.rank)
+        promoted = "promoted" if is_promoted(entry.recipe, stage) else ""
+        remarks = "; ".join(  # `entry.tie` is a note on how equal losses were ordered
+            filter(None, [stage.get_verdict(entry.recipe) or promoted, entry.tie, *stage.list_reasons(entry)])
+        )
+        rows.append(
+            (
+                rank,
+                format_loss_with_ci(significance.find_estimate(entry.recipe)),
+                formatting.format_loss(find_best_subset_loss(stage, entry.recipe)),
+                format_recipe(entry.recipe),
+                remarks,
+            )
+        )
+    late_notes = [
+        f"not considered, because it finished after the selection: {format_recipe(entry.recipe)}"
+        for entry in stage.late_recipes
+    ]
+    return "\n".join(
+        [
+            f"stage {stage.name}",
+            align_columns(rows),
+            *late_notes,
+            *(f"warning: {warning}" for warning in stage.warnings),
+            *format_risk(stage.analyses),
+            *map(formatting.escape_control_characters, significance.sentences),
+        ]
+    )
+
+
+def is_promoted(recipe: Mapping[str, Any], stage: StageResult) -> bool:
+    return any(matches_recipe(partial_recipe, recipe) for partial_recipe in stage.promoted)
+
+
+def find_best_subset_loss(stage: StageResult, recipe: Mapping[str, Any]) -> float | None:
+    """Return a configuration's lowest periodic loss on the validation subset. It is never used for ranking."""
+    losses = [s.best_subset_loss for run, s in stage.runs if run.recipe == recipe and s is not None]
+    return min((loss for loss in losses if loss is not None), default=None)

@@ -1,0 +1,1 @@
+"""The NanoGPT speedrun model (modded-nanogpt)."""

@@ -1,0 +1,1 @@
+"""Load a trained or pretrained model, with its tokenizer and evaluation data."""

@@ -1,0 +1,366 @@
+"""Load a trained model with its tokenizer, config and metric records, for generation and analysis.
+
+A run that simulates decentralized training (a "packed" run) has one model per worker. By default, the mean of the
+workers' weights is loaded. The token cache is the tokenized dataset on disk, which also holds the tokenizer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Literal, final
+
+from llama_c4.config.compose import load_config, parse_config, to_yaml
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.pretrained.config_json import IGNORE_KEY
+from llama_c4.config.pretrained.hub import parse_hub_name
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.workers import check_model_selection
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_match import check_same_ids
+from llama_c4.data.tokenization.prompt_encoder import PromptEncoder
+from llama_c4.data.tokenization.tokenizer import Tokenizer
+from llama_c4.log import get_logger
+from llama_c4.model.custom import unwrap_model
+from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.sampling import Sampling
+from llama_c4.run.build import build_run_model, open_trained_cache
+from llama_c4.run.loading.model_tokenizer import find_tokenizer
+from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions, read_pretrained
+from llama_c4.run.loading.stored_model import resolve_stored_model
+from llama_c4.run.published.import_run import resolve_weights_path
+from llama_c4.runtime.device_and_precision import Runtime, build_runtime
+from llama_c4.runtime.process_state import restore_process_state
+from llama_c4.storage.checkpoint.conventions import Conventions
+from llama_c4.storage.checkpoint.huggingface import read_weights_file
+from llama_c4.storage.checkpoint.huggingface_weights import LazyWeights
+from llama_c4.storage.checkpoint.paths import (
+    TOKENIZER_FILE,
+    WEIGHTS_FILE,
+    find_config_folder,
+    find_run_folder,
+    find_standalone_weights,
+)
+from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_weights
+from llama_c4.storage.metrics.readers import read_lines
+from llama_c4.storage.metrics.records import FIELDS_BY_KIND
+from llama_c4.trainer.evaluation.text import compute_text_loss, generate_text
+
+logger = get_logger(__name__)
+
+PORTABLE_OVERRIDES = (
+    "runtime.device=auto",
+    "runtime.deterministic=false",
+    "runtime.threads=null",
+    "runtime.attention=auto",
+    "runtime.compile=false",
+    "runtime.cuda_graph=false",
+    "runtime.allocator=auto",
+    "runtime.mkl=auto",
+)
+"""Overrides that replace a run's machine-specific settings, so that it loads on any machine."""
+INSPECTION_OVERRIDES = (*PORTABLE_OVERRIDES, "runtime.device=cpu")
+"""Overrides for a process that only inspects a run whose computation happens on another machine."""
+
+
+@final
+class LoadedRun:
+    """A trained model with its config, tokenizer and records, as returned by `load`.
+
+    Attributes:
+        path: The checkpoint or export that the weights were loaded from. For a Hub model, `ORG/NAME@COMMIT`.
+        config: The run's config. For a foreign model, `model.context_length` is the longest supported sequence, and the
+            training and data settings are placeholders.
+        pretrained: The files and description of a model in the transformers format; None for other formats.
+        is_foreign: The model is in the transformers format, and no llama_c4 config describes its training.
+        model: A `torch.nn.Module`: token ids [B, T] → logits [B, T, V]. For a custom model, this is your own module.
+    """
+
+    def __init__(self, weights: Weights, config: RunConfig, runtime: Runtime, model: LanguageModel) -> None:
+        self.path, self.config, self.model = weights.path, config, unwrap_model(model)
+        self.language_model = model.eval()  # `model` with the interface that evaluation and generation use
+        self.weights, self.runtime = weights, runtime
+        # The weights with their checkpoint's metadata; None if they come from a plain safetensors file.
+        self.state = weights if isinstance(weights, StoredWeights) else None
+        self.pretrained = weights.pretrained if isinstance(weights, PretrainedWeights) else None
+        self.is_foreign = isinstance(weights, PretrainedWeights) and weights.is_foreign
+
+    def take(self, worker: int | None) -> LanguageModel:
+        """Load one worker's weights into the model, and return the model.
+
+        With `worker=None`, load the weights of a single-model run, or the mean over the workers of a packed run.
+
+        Raises:
+            CheckpointError: There is no such worker, or the weights do not fit the model.
+        """
+        weights = self.weights.select(worker)
+        if isinstance(weights, LazyWeights):  # already verified; `load_state_dict` would hold all tensors at once
+            for name, tensor in self.language_model.state_dict().items():
+                tensor.copy_(weights[name])
+            return self.language_model
+        try:
+            self.language_model.load_state_dict(dict(weights))
+        except RuntimeError as error:
+            raise CheckpointError(
+                f"{self.path}: the weights do not fit the model ({' '.join(str(error).split())[:400]}). If its code "
+                "has changed, restore it or use the run's copy with --trust-code (in Python, trust_code=True)."
+            ) from error
+        return self.language_model
+
+    @cached_property
+    def cache(self) -> TokenCache:
+        """The token cache that the model was trained on. Raises the errors of `open_trained_cache`.
+
+        For a foreign model, this is the cache in `data.cache_dir`, which must have the model's tokenizer.
+        """
+        if isinstance(self.weights, PretrainedWeights) and self.weights.is_foreign:
+            if not self.weights.has_cache:
+                pretrained = self.weights.pretrained
+                tokenizer = pretrained.repository or pretrained.folder / TOKENIZER_FILE
+                raise DataError(
+                    f"{self.path} was not trained by llama_c4, so it has no token cache. Prepare one with its "
+                    f"tokenizer (`llama-c4 prepare data.tokenizer={tokenizer} data.cache_dir=FOLDER`), and add "
+                    "data.cache_dir=FOLDER."
+                )
+            cache = TokenCache.open(Path(self.config.data.cache_dir))
+            check_same_ids(cache, self.tokenizer, vocab_size=self.config.model.vocab_size, model=self.path)
+            return cache
+        identity = None if self.state is None else self.state.header.cache_identity
+        return open_trained_cache(self.config, identity, checkpoint=self.path)
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The tokenizer: `encode(text)` returns a list of token ids, and `decode(ids)` returns text.
+
+        Raises:
+            DataError: The model was not trained on text, or the token cache that holds the tokenizer is missing.
+            CheckpointError: The token cache is not the one that the model was trained on.
+        """
+        return find_tokenizer(self.config, self.weights)
+
+    @cached_property
+    def _inherited(self) -> Conventions | None:
+        return None if self.is_foreign else find_conventions(self.weights)
+
+    @cached_property
+    def prompt_encoder(self) -> PromptEncoder | None:
+        """The encoder of a Hugging Face model, or of a run that descends from one. None for other runs."""
+        if not self.is_foreign and self._inherited is None:
+            return None
+        inherited = self._inherited.files.get(TOKENIZER_FILE) if self._inherited else None
+        return PromptEncoder(inherited or self.tokenizer.data.decode(), name=str(self.path))
+
+    def _encode_with_start(self, text: str) -> list[int]:
+        if self.prompt_encoder is None:
+            return [self.bos_id, *self.tokenizer.encode(text)]
+        return self.prompt_encoder.encode_with_start(text, self.bos_id)
+
+    @property
+    def eos_ids(self) -> tuple[int, ...]:
+        """The tokens that end a text: those of a config.json or a Hugging Face source, or else the separator."""
+        described = self.pretrained or self._inherited
+        return (described.eos_ids if described else ()) or (self.tokenizer.eos_id,)
+
+    @property
+    def bos_id(self) -> int:
+        """The token that starts a text: the BOS of a config.json or a Hugging Face source, or else the EOS."""
+        described = self.pretrained or self._inherited
+        if described is not None and described.bos_id is not None:
+            return described.bos_id
+        return self.eos_ids[0] if self._inherited else self.tokenizer.eos_id
+
+    def generate(
+        self,
+        text: str = "",
+        *,
+        tokens: int = Sampling.tokens,
+        temperature: float = Sampling.temperature,
+        top_k: int | None = Sampling.top_k,
+        seed: int = Sampling.seed,
+    ) -> str:
+        """Generate a continuation of a prompt, and return the prompt followed by the continuation.
+
+        The prompt starts a new document, after `bos_id`. Generation stops after `tokens` tokens or at any of
+        `eos_ids`. When the text outgrows `config.model.context_length`, the context is cut to its most
+        recent half. A Hugging Face model, or a run that descends from one, reads special tokens in the prompt.
+
+        Args:
+            text: The prompt. An empty prompt generates a document from the start.
+            tokens: The maximum number of new tokens.
+            temperature: The softmax temperature. Values below 1 sharpen the distribution, and 0 is greedy decoding.
+            top_k: Sample only from the k most likely tokens. None samples from all.
+            seed: The sampling seed. The same seed gives the same text.
+        Raises:
+            UserError: The tokenizer is unavailable, or an argument is invalid.
+            TrainingError: The model has diverged.
+        """
+        return text + "".join(self.stream(text, tokens=tokens, temperature=temperature, top_k=top_k, seed=seed))
+
+    def stream(
+        self,
+        text: str = "",
+        *,
+        tokens: int = Sampling.tokens,
+        temperature: float = Sampling.temperature,
+        top_k: int | None = Sampling.top_k,
+        seed: int = Sampling.seed,
+    ) -> Iterator[str]:
+        """Yield the continuation piece by piece as it is generated, without the prompt. See `generate`."""
+        sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
+        return generate_text(
+            self.language_model,
+            self.tokenizer,
+            text,
+            sampling,
+            runtime=self.runtime,
+            ids=self._encode_with_start(text),
+            eos_ids=self.eos_ids,
+        )
+
+    def loss(self, text: str) -> float:
+        """Compute the mean cross-entropy of a text, in nats per token.
+
+        Every token of the text is scored. The first token is predicted from `bos_id`, and no final separator is scored.
+        A text longer than `config.model.context_length` is split into independent sequences, as in validation.
+        Special tokens are read as in `generate`; one that replaces `bos_id` at the start is not scored.
+
+        Raises:
+            UserError: The tokenizer is unavailable, or the text is empty.
+        """
+        ids = self._encode_with_start(text)
+        return compute_text_loss(self.language_model, self.tokenizer, text, runtime=self.runtime, ids=ids)
+
+    def records(self, kind: str = "train") -> list[dict[str, Any]]:
+        """Return the run's metric records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
+
+        Args:
+            kind: `train`, `validation` (on a subset of the validation split, after every epoch), `final_validation` (on
+                the whole split), or any other kind that the run has recorded.
+        Raises:
+            UserError: The kind is unknown, or the weights are not inside their run folder.
+        """
+        folder = None if self.is_foreign else find_run_folder(self.path)
+        if folder is None:
+            raise CheckpointError(f"{self.path} is not inside a run folder; load the run folder to read its records")
+        errors: list[str] = []
+        rows = [dict(record) for record in read_lines(folder / "metrics.jsonl", errors)]
+        for error in errors:
+            logger.warning(f"{error}; skipped")
+        kinds = {*FIELDS_BY_KIND, *(row["kind"] for row in rows)}
+        if kind not in kinds:
+            raise ConfigError(f"unknown record kind {kind!r}; choose from {', '.join(sorted(kinds))}")
+        return [row for row in rows if row["kind"] == kind]
+
+
+@restore_process_state()
+def load(
+    path: str | Path,
+    worker: int | None = None,
+    *,
+    device: Literal["auto", "cpu", "cuda"] = "auto",
+    cache_dir: str | Path | None = None,
+    trust_code: bool = False,
+    revision: str | None = None,
+    ignore_hf_fields: Sequence[str] = (),
+) -> LoadedRun:
+    """Load a trained model on any machine, from a run or from the Hugging Face Hub.
+
+    Args:
+        path: A run folder, a run exported as a dataset, an exported model, a checkpoint, a weights file next to its
+            run's config.yaml, a transformers folder, or a Hub name (`ORG/NAME` or `ORG/NAME@REVISION`). Local paths
+            take precedence. For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a
+            warning.
+        worker: The worker index in a packed run. None selects the mean of all workers.
+        device: The device to load to. `auto` uses a GPU if one is available.
+        cache_dir: The run's token cache, which holds the tokenizer, if it has been moved.
+        trust_code: Build a custom model from the code that was copied into the run folder, and let the run's config
+            call any function. Use it only for runs that you trust. By default, the model must be an `nn.Module` class
+            in your own environment, and a warning is logged if its code has changed since training.
+        revision: The branch, tag or commit of a Hub model. The default is `main`.
+        ignore_hf_fields: Unknown fields to accept in a Hugging Face config.json, because they do not affect the logits.
+    Raises:
+        UserError: The path has nothing to load, the worker or device does not exist, or the model needs `trust_code`.
+    """
+    if revision is not None:
+        if parse_hub_name(str(path)) != (str(path), None) or Path(path).exists():
+            raise ConfigError(f"revision={revision!r}: applies only to a Hub name without @, not to {path}. Remove it.")
+        path = f"{path}@{revision}"
+    overrides = [] if device == "auto" else [f"runtime.device={device}"]
+    if cache_dir is not None:
+        overrides.append(format_override("data.cache_dir", str(cache_dir)))
+    if ignore_hf_fields:
+        overrides.append(format_override(IGNORE_KEY, ignore_hf_fields))
+    return load_with_overrides(resolve_weights_path(Path(path).expanduser()), worker, overrides, trust_code=trust_code)
+
+
+def load_with_overrides(
+    path: Path, worker: int | None, overrides: Sequence[str], *, trust_code: bool = False
+) -> LoadedRun:
+    """Load a model like `load`, with overrides of `runtime` and `data.cache_dir`."""
+    run = open_run(
+        path, overrides, local_overrides=[*PORTABLE_OVERRIDES, *overrides], trust_code=trust_code, strict=False
+    )
+    if run.state is not None:
+        check_model_selection(run.config.topology, worker, source=run.path)
+    run.take(worker)  # loads the weights into the model
+    return run
+
+
+def open_run(
+    path: Path,
+    overrides: Sequence[str],
+    *,
+    local_overrides: Sequence[str] | None = None,
+    trust_code: bool = False,
+    strict: bool = True,
+) -> LoadedRun:
+    """Read a run's weights and build its model, without loading the weights into it; see `LoadedRun.take`.
+
+    Args:
+        path: As for `load`.
+        overrides: Applied to the run's config.
+        local_overrides: Applied after `overrides`, only to build the runtime and the model.
+        trust_code: As for `load`.
+        strict: Raise an error instead of warning if a custom model's code has changed.
+    Raises:
+        CheckpointError: There is no valid checkpoint, or `resolve_stored_model` rejects the model.
+        ConfigError: An override is invalid, or this machine does not support a setting.
+    """
+    weights, config = read_model(path, overrides)
+    local_config = (
+        config if local_overrides is None else parse_config(to_yaml(config), local_overrides, source=weights.path)
+    )
+    local_config = resolve_stored_model(local_config, weights.path, overrides, trust_code=trust_code, strict=strict)
+    if names := [f"callbacks.{name}" for name, callback in config.callbacks.items() if callback.affects_training]:
+        logger.warning(
+            f"{weights.path}: the model is built without {', '.join(names)}. Changes to weights and buffers are in the "
+            "checkpoint, but hooks and replaced modules are not."
+        )
+    runtime = build_runtime(local_config.runtime)
+    return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime, initialize=False))
+
+
+def read_model(path: Path, overrides: Sequence[str] = ()) -> tuple[Weights, RunConfig]:
+    """Read the weights and the config of anything that `load` accepts, without building the model or running its code.
+
+    Raises:
+        CheckpointError: The path has nothing to load, or the model is not supported.
+        ConfigError: An override is invalid.
+    """
+    if (pretrained := read_pretrained(path, overrides)) is not None:
+        return pretrained
+    if (file := find_standalone_weights(path)) is None:
+        stored = load_weights(path.parent if path.is_file() and path.name == WEIGHTS_FILE else path)
+        for error in stored.skipped_errors:
+            logger.warning(f"{error}; skipped")
+        return stored, parse_config(stored.header.config, overrides, source=stored.path)
+    folder = find_config_folder(file)
+    if folder is None:
+        raise CheckpointError(
+            f"{file}: no config.yaml or config.json describes these weights. Copy the config of their run or export "
+            "into the same folder."
+        )
+    config = load_config(folder, overrides)
+    return Weights(path=file, weights=read_weights_file(file, config.model), workers={}), config

@@ -1,0 +1,163 @@
+"""Find the tokenizer of a trained model, and serialize it for a dataset export."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.errors import CheckpointError, DataError
+from llama_c4.config.formatting import format_value
+from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.sources.hub_streaming import download_tokenizer
+from llama_c4.data.tokenization.tokenizer import (
+    UNUSED_PREFIX,
+    Tokenizer,
+    compute_file_fingerprint,
+    load_cached_tokenizer,
+    read_tokenizer,
+)
+from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
+from llama_c4.run.build import open_trained_cache
+from llama_c4.run.loading.pretrained import PretrainedWeights
+from llama_c4.runtime.atomic_io import format_strict_json
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, find_run_folder
+from llama_c4.storage.checkpoint.run_folder import ENVIRONMENT_FILE
+from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
+from llama_c4.storage.metrics.readers import read_json
+
+GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
+GPT2_END_OF_TEXT = 50256
+EOS_TOKENS = ("<|endoftext|>", "</s>")
+
+
+def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
+    """Load the tokenizer that was exported with the weights, or else the one in the token cache (tokenized dataset).
+
+    Pre-tokenized data (token files) comes without a tokenizer. In that case, use the tokenizer.json in the run folder.
+    If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.
+
+    Without the training cache, a file with the fingerprint that the run has recorded is used: the one in
+    `data.cache_dir`, or a local `data.tokenizer`.
+
+    Raises:
+        DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
+        CheckpointError: The token cache is not the one that the model was trained on.
+    """
+    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
+        pretrained, file = weights.pretrained, weights.pretrained.find_tokenizer_file()
+        tokenizer = Tokenizer(file.read_bytes(), eos_token=pretrained.read_eos_token(), name=pretrained.name)
+        if tokenizer.vocab_size > config.model.vocab_size:
+            raise DataError(
+                f"{file} has {tokenizer.vocab_size} entries, more than vocab_size={config.model.vocab_size} in "
+                "config.json. Use the tokenizer that the model was trained with."
+            )
+        return tokenizer
+    data = config.data
+    identity, folder = None, weights.path if weights.path.is_dir() else weights.path.parent
+    if isinstance(weights, StoredWeights):
+        identity, folder = weights.header.cache_identity, find_run_folder(weights.path) or folder
+    if (folder / TOKENIZER_INFO_FILE).is_file():
+        return _read_exported(folder)
+    if isinstance(data, TokenFilesConfig):
+        return _load_for_token_files(data, folder / TOKENIZER_FILE, vocab_size=config.model.vocab_size)
+    if not isinstance(data, TextConfig):
+        raise DataError(
+            f"{weights.path} was trained on data={data.name}, which has no text or tokenizer. "
+            "Use a model that was trained on text."
+        )
+    if identity is None and (folder / TOKENIZER_FILE).is_file():
+        return read_tokenizer(folder, eos_token=data.eos_token)
+    try:
+        cache = open_trained_cache(config, identity, checkpoint=weights.path)
+    except (CheckpointError, DataError):
+        if (tokenizer_copy := _find_identical_tokenizer(data, read_tokenizer_record(weights))) is None:
+            raise
+        return tokenizer_copy
+    return load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
+
+
+def read_tokenizer_record(weights: Weights) -> dict[str, Any]:
+    """Read the result of `describe_tokenizer` from the run's environment.json; empty if the run has no such record."""
+    if not isinstance(weights, StoredWeights) or (folder := find_run_folder(weights.path)) is None:
+        return {}
+    environment = read_json(folder / ENVIRONMENT_FILE, [])
+    record = environment.get("tokenizer")
+    if not isinstance(record, dict) or environment.get("cache_identity") != weights.header.cache_identity:
+        return {}
+    types = {"fingerprint": str, "eos_token": str, "eos_id": int, "whole": bool}
+    return record if all(type(record.get(key)) is kind for key, kind in types.items()) else {}
+
+
+def describe_tokenizer(cache: TokenCache) -> dict[str, Any] | None:
+    """Describe a cache's tokenizer for environment.json. Return None if it has none."""
+    if (record := cache.manifest["tokenizer"]) is None:
+        return None
+    fields = {key: record[key] for key in ("fingerprint", "eos_token")}
+    return fields | {"eos_id": cache.eos_id, "whole": bool(record.get("whole"))}
+
+
+def _find_identical_tokenizer(data: TextConfig, record: dict[str, Any]) -> Tokenizer | None:
+    if not record:
+        return None
+    for path in (data.cache_dir, *([data.tokenizer] if is_local_tokenizer(data.tokenizer) else [])):
+        with suppress(OSError, RuntimeError, DataError):  # the missing cache is the error to report
+            if compute_file_fingerprint(path, expected=record["fingerprint"]) == record["fingerprint"]:
+                return read_tokenizer(Path(path).expanduser(), eos_token=record["eos_token"], whole=record["whole"])
+    return None
+
+
+def serialize_tokenizer(tokenizer: Tokenizer) -> dict[str, bytes]:
+    """Serialize a tokenizer so that `find_tokenizer` restores exactly its encoding: file name → content."""
+    whole = tokenizer.is_whole is not False  # how added tokens are matched; see `Tokenizer.is_whole`
+    info = {"fingerprint": tokenizer.fingerprint, "eos_token": tokenizer.eos_token, "whole": whole}
+    return {TOKENIZER_FILE: tokenizer.data, TOKENIZER_INFO_FILE: format_strict_json(info).encode()}
+
+
+def _read_exported(folder: Path) -> Tokenizer:
+    path = (folder / TOKENIZER_INFO_FILE).resolve()
+    info = read_json(path, [])
+    if {"fingerprint", "eos_token", "whole"} <= info.keys() and (folder / TOKENIZER_FILE).is_file():
+        tokenizer = read_tokenizer(folder, eos_token=str(info["eos_token"]), whole=bool(info["whole"]))
+        if tokenizer.fingerprint == info["fingerprint"]:
+            return tokenizer
+    raise DataError(
+        f"{path}: the {TOKENIZER_FILE} next to this file is missing or does not match it. "
+        "Copy or download both files again."
+    )
+
+
+def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int) -> Tokenizer:
+    if file.is_file():
+        content, name = file.read_bytes(), str(file)
+    elif data.document_begin == GPT2_END_OF_TEXT:
+        try:
+            content, name = download_tokenizer(GPT2, GPT2_REVISION)[0], GPT2
+        except DataError as error:
+            reason = type(error.__cause__ or error).__name__
+            raise DataError(f"{GPT2}: cannot download its {TOKENIZER_FILE} ({reason}); copy it to {file}") from error
+    else:
+        raise DataError(
+            f"data.document_begin={format_value(data.document_begin)}: the tokenizer of these token files is unknown "
+            f"(GPT-2's is assumed only for data.document_begin={GPT2_END_OF_TEXT}). "
+            f"Copy the {TOKENIZER_FILE} that produced them to {file}"
+        )
+    settings = parse(as_utf8(content), name)
+    tokens = {index: token for token, index in read_vocabulary(settings, name).items()}
+    separator = data.document_begin
+    if separator is None:
+        special_ids = [token["id"] for token in settings.get("added_tokens") or () if token.get("special")]
+        special_ids = [index for index in special_ids if not tokens[index].startswith(UNUSED_PREFIX)]
+        separator = next((index for index in special_ids if len(special_ids) == 1 or tokens[index] in EOS_TOKENS), None)
+    if separator is None:
+        raise DataError(f"{name}: generation needs an end-of-text token; add the special token {EOS_TOKENS[0]}")
+    if separator not in tokens or len(tokens) > vocab_size:
+        reason = (
+            f"the vocabulary has {len(tokens)} entries, more than model.vocab_size={vocab_size}"
+            if len(tokens) > vocab_size
+            else f"the token id data.document_begin={separator} is not in the vocabulary"
+        )
+        raise DataError(f"{name}: {reason}. Copy the {TOKENIZER_FILE} that produced the token files to {file}")
+    return Tokenizer(content, eos_token=tokens[separator], name=name)

@@ -1,0 +1,241 @@
+"""Decide which code builds the model of a stored run, whose folder may come from someone else.
+
+Without `trust_code`, a stored config can only instantiate `nn.Module` classes and plain config classes from the user's
+own environment, and no file in a run folder is imported. Only the model's targets are ever imported.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import inspect
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Any, cast
+
+from torch import nn
+
+from llama_c4.config.custom_model import bind_model
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.instantiate import TARGET_KEY, BoundTarget, _Partial, import_target
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
+from llama_c4.log import get_logger
+from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes, get_digests
+from llama_c4.runtime.process_state import remove_if_present, undo_after_call
+from llama_c4.runtime.user_code.main_module import MAIN
+from llama_c4.runtime.user_code.modules import Module, find_modules
+from llama_c4.runtime.user_code.record import (
+    VERSIONS_FILE,
+    Versions,
+    find_changes,
+    find_library_changes,
+    get_copy_folder,
+    read_copy,
+    read_versions,
+)
+from llama_c4.runtime.user_code.recorded_import import register_recorded_package
+from llama_c4.runtime.user_code.running_source import read_module_file
+from llama_c4.runtime.user_code.snapshot import list_section_targets, take_section_snapshots
+from llama_c4.runtime.user_code.syntax import hash_source, parse_source, resolve_import, walk_scope
+from llama_c4.storage.checkpoint.paths import (
+    STATUS_FILE,
+    find_config_folder,
+    find_enclosing_run,
+)
+
+logger = get_logger(__name__)
+
+CODE_CHANGE_KEY = "run.code_change"
+_TRUST = "--trust-code (in Python, trust_code=True)"
+_LOADS_CODE = re.compile(r"\$\{|trust_remote_code|auto_map|_implementation\w*': '[^']*/")
+"""Matches arguments that a constructor may turn into code: OmegaConf resolvers, and transformers' code on the Hub."""
+
+
+def resolve_stored_model(
+    config: RunConfig, path: Path, overrides: Sequence[str] = (), *, trust_code: bool = False, strict: bool = True
+) -> RunConfig:
+    """Check a stored run's model, and return the config from which to build it.
+
+    Args:
+        config: The stored config.
+        path: The checkpoint or weights file.
+        overrides: The user's overrides. Only they can set `run.code_change`; the stored value is ignored.
+        trust_code: Use the run's copy of the code, and allow any target.
+        strict: Raise an error instead of warning if the user's code differs from the recorded code.
+    Raises:
+        CheckpointError: The model needs `trust_code`, or its code has changed.
+        ConfigError: The model cannot be imported, or does not take the stored arguments.
+    """
+    policy = config.run.code_change if any(o.lstrip("+").startswith(CODE_CHANGE_KEY) for o in overrides) else "refuse"
+    if policy == "restart" or (policy == "accept" and trust_code):
+        reason = "--trust-code uses the run's own code" if policy == "accept" else "it applies only to training"
+        raise ConfigError(f"{CODE_CHANGE_KEY}={policy}: has no effect, because {reason}. Remove it.")
+    model = config.model
+    if not isinstance(model, CustomModelConfig):
+        return config
+    folder = find_config_folder(path)
+    if folder is not None and not (folder / VERSIONS_FILE).exists():  # an epoch checkpoint has its own config.yaml
+        folder = next((parent for parent in folder.parents[1:2] if (parent / STATUS_FILE).exists()), folder)
+    versions = {} if folder is None else read_versions(folder)
+    if trust_code:
+        recorded = model if folder is None else _use_recorded_code(model, folder, versions)
+        return dataclasses.replace(cast("Any", config), model=recorded)
+    _check_untrusted(model, path)
+    snapshots = take_section_snapshots("model", model)
+    if folder is not None and (changes := find_changes(versions, snapshots)):
+        message = f"{folder}: the model's code has changed since training: {'; '.join(changes)}."
+        if policy == "accept" and os.access(folder / VERSIONS_FILE.parent, os.W_OK):
+            accept_changes(folder, snapshots, changes)
+        elif policy == "accept" or not strict:
+            logger.warning(f"{message} Using the current code; {_TRUST} runs the copy in the run folder instead.")
+        else:
+            raise CheckpointError(f"{message}\nRestore it, {ACCEPT_HINT}, or run the run folder's copy with {_TRUST}.")
+    elif upgrades := find_library_changes(versions, snapshots):
+        logger.warning(f"{folder}: the model was trained with other library versions: {', '.join(upgrades)}")
+    return config
+
+
+# --- with trust_code --------------------------------------------------------------------------------------------------
+
+
+def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Versions) -> CustomModelConfig:
+    """Point the model's targets to the last recorded copy of their code."""
+    targets = dict(list_section_targets("model", model))
+    latest = {key: history[-1] for key, history in versions.items()}
+    recorded = {
+        key: version
+        for key, version in latest.items()  # including the modules that string arguments name
+        if key.partition(".")[0] == "model" and version.files and version.target == targets.get(key, version.target)
+    }
+    with suppress(ConfigError):  # identical files of the user are better, because data files may be next to them
+        current = take_section_snapshots("model", model)
+        files = [module.file for path in targets.values() for module in find_modules(path) if module.file]
+        is_same = all(key in current and current[key].digest == version.digest for key, version in recorded.items())
+        if is_same and not any(map(find_enclosing_run, files)):
+            return model
+    sources: dict[str, tuple[Path, bytes]] = {}
+    for version in recorded.values():
+        copy, root = read_copy(folder, version).sources, get_copy_folder(folder, version)
+        if invalid := [name for name, digest in version.files.items() if hash_source(copy.get(name, b"?")) != digest]:
+            raise CheckpointError(
+                f"{root / invalid[0]} is missing or was edited, so it is not the code that trained the model. Restore "
+                "it, or put the model's code on PYTHONPATH."
+            )
+        sources |= {name: (root / name, source) for name, source in copy.items() if name.endswith(".py")}
+    package = register_recorded_package(sources)
+    renamed = {targets[key]: f"{package}.{targets[key]}" for key in recorded.keys() & targets.keys()}
+
+    def rename(value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return {key: renamed.get(item, item) if key == TARGET_KEY else rename(item) for key, item in value.items()}
+        return [rename(item) for item in value] if isinstance(value, list) else value
+
+    class_path = renamed.get(model.class_path, model.class_path)
+    return dataclasses.replace(cast("Any", model), class_path=class_path, init_args=rename(model.init_args))
+
+
+# --- without trust_code -----------------------------------------------------------------------------------------------
+
+
+class _RunFolderGuard:
+    """An import hook that hides the modules in run folders, which the working directory may make importable."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> None:
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None and spec.origin and (folder := find_enclosing_run(Path(spec.origin))):
+            raise ModuleNotFoundError(f"{name} is in the run folder {folder}, which needs {_TRUST}", name=name)
+
+
+def hash_model_code(model: ModelConfig, *, trust_code: bool) -> str:
+    """Return the digest of the user's code that builds a model; "" if the code is built in or the run's own copy."""
+    if trust_code or not isinstance(model, CustomModelConfig):
+        return ""
+    return "".join(get_digests(take_section_snapshots("model", model)).values())
+
+
+def _check_untrusted(model: CustomModelConfig, path: Path) -> None:
+    """Import and bind the model's targets, and reject everything that could run code of the run's author."""
+
+    def reject(subject: str, problem: str) -> CheckpointError:
+        return CheckpointError(f"{path}: {subject}: {problem}. If you trust this run, add {_TRUST}.")
+
+    if match := _LOADS_CODE.search(repr(model.init_args)):
+        raise reject("model", f"its arguments contain {match[0]!r}, which may load code")
+    targets = dict(list_section_targets("model", model))
+    for key, target in targets.items():  # all before any import, because importing a module runs it
+        if problem := _find_import_problem(target):
+            raise reject(f"{key}.{TARGET_KEY}={target}", problem)
+    # The hook stays until the command or call ends, because modules import others when their functions run.
+    if _RunFolderGuard not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _RunFolderGuard)
+        undo_after_call(remove_if_present, sys.meta_path, _RunFolderGuard)
+    for key, target in targets.items():
+        factory = import_target(key, target)
+        if not (_is_module_class(factory) or (key != "model" and _is_config_class(factory))):
+            raise reject(f"{key}.{TARGET_KEY}={target}", "expected a torch.nn.Module class")
+    for bound in _list_bound_targets(bind_model(model)):  # includes the annotated classes that mappings turn into
+        if not (_is_module_class(bound.factory) or _is_config_class(bound.factory)):
+            raise reject(bound.subject, "expected a torch.nn.Module class, a dataclass or a PretrainedConfig")
+
+
+def _find_import_problem(target: str) -> str | None:
+    """Explain why a stored import path must not be imported, or return None."""
+    parts = target.split(".")
+    if not all(part.isidentifier() for part in parts) or any(part.startswith("__") for part in parts[1:]):
+        return "expected the import path of a class"
+    if parts[0] == MAIN:  # already running
+        is_defined = parts[1:] and parts[1] in vars(sys.modules[MAIN])
+        return None if is_defined else "the class was defined in a script or notebook, and this is another one"
+    modules = list(find_modules(target))
+    for module in modules:
+        if module.file is not None and (folder := find_enclosing_run(module.file)):
+            return f"{module.file} is in the run folder {folder}"
+    if not any(module.file or module.is_standard for module in modules):
+        return f"your environment has no module {'.'.join(parts[:-1])}; install it or add its folder to PYTHONPATH"
+    if modules[0].is_standard or len(modules) == len(parts) or not _may_define_class(modules[-1], parts[len(modules)]):
+        return "expected a torch.nn.Module class"
+    return None
+
+
+def _may_define_class(module: Module, name: str, depth: int = 8) -> bool:
+    """Check from its source that a module provides a class, so that a stored name cannot start one of your scripts."""
+    if module.name in sys.modules or module.folders is not None:
+        return not module.is_standard
+    tree = parse_source(read_module_file(module.file)) if module.file and depth else None
+    for node in walk_scope(() if tree is None else tree.body):
+        if isinstance(node, ast.ClassDef) and node.name == name:
+            return True
+        if isinstance(node, ast.ImportFrom) and (origin := resolve_import(node, module.package)):
+            names = [name if a.name == "*" else a.name for a in node.names if (a.asname or a.name) in (name, "*")]
+            sources = [source for source in find_modules(origin) if source.name == origin and source.is_user_code]
+            if names and sources and _may_define_class(sources[0], names[0], depth - 1):
+                return True
+    return False
+
+
+def _list_bound_targets(value: Any) -> Iterator[BoundTarget]:
+    value = value.target if isinstance(value, _Partial) else value
+    if isinstance(value, BoundTarget):
+        yield value
+        value = [value.positional, value.arguments]
+    for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ():
+        yield from _list_bound_targets(item)
+
+
+def _is_module_class(factory: object) -> bool:
+    return inspect.isclass(factory) and issubclass(factory, nn.Module)
+
+
+def _is_config_class(factory: object) -> bool:
+    if not inspect.isclass(factory):
+        return False
+    bases = {(base.__module__.partition(".")[0], base.__name__.lower()) for base in factory.__mro__}
+    return dataclasses.is_dataclass(factory) or bool(
+        bases & {("transformers", "pretrainedconfig"), ("pydantic", "basemodel")}
+    )

@@ -1,0 +1,106 @@
+"""Prepare the token cache (the tokenized dataset) of a run. Does not import torch."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.config.schema import RunConfig, TokenFilesConfig
+from llama_c4.config.world import read_rank_info
+from llama_c4.data.cache import TokenCache, describe_cache, get_partial_path
+from llama_c4.data.cache_match import find_capacity_error
+from llama_c4.data.cache_summary import summarize
+from llama_c4.data.fixed_set_files import FixedSetSpec, check_segments, make_fixed_set
+from llama_c4.data.loading.shuffle_order import count_required_tokens
+from llama_c4.data.preparation.partial_cache import CacheBusyError
+from llama_c4.data.preparation.prepare import prepare as prepare_cache
+from llama_c4.log import get_logger
+from llama_c4.model.accounting import num_budget_parameters
+from llama_c4.run.data_checks import format_prepare_command
+from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
+from llama_c4.training_plan import build_plan
+
+logger = get_logger(__name__)
+
+
+def run_preparation(
+    config: RunConfig, *, verify: bool, fixed_set: Path | None = None, overrides: Sequence[str] = ()
+) -> int:
+    """Build the token cache, or check the existing cache, and return the exit code.
+
+    Args:
+        config: The run's configuration.
+        verify: Verify the checksum of every shard.
+        fixed_set: Folder in which to save the run's fixed set (the training subset selected by `data.fixed_tokens`). If
+            the folder already contains the set, it is verified instead.
+        overrides: The overrides that produced `config`, used in error messages.
+
+    Raises:
+        ConfigError: The budget, epoch length and batch size are inconsistent, or the run has no fixed set to save.
+        DataError: The source, the tokenizer, an existing cache or the fixed-set folder cannot be used, or the prepared
+            cache is too small for the fixed set.
+    """
+    fixed_tokens = config.data.fixed_tokens
+    if fixed_set is not None and fixed_tokens is None:
+        raise ConfigError("--fixed-set: there is no fixed set, because data.fixed_tokens=null. Set data.fixed_tokens.")
+    if isinstance(config.data, TokenFilesConfig) and config.data.files is not None:
+        check_segments(Path(config.data.files).expanduser(), config.model)
+    context_length = config.model.context_length
+    # Compute only the token budget, which `total_blocks` counts in sequences. Errors that matter only for training
+    # should not prevent preparing the data.
+    plan = build_plan(
+        config.training, num_parameters=num_budget_parameters(config.model), context_length=context_length
+    )
+    prepare_once = partial(
+        prepare_cache,
+        config.data,
+        vocab_size=config.model.vocab_size,
+        context_length=context_length,
+        train_tokens_needed=count_required_tokens(
+            config.data, total_blocks=plan.total_blocks, context_length=context_length
+        ),
+        verify=verify,
+        accept_code_change=config.run.code_change == "accept",
+        progress=config.logging.progress != "off",
+    )
+    cache = _prepare_in_turn(prepare_once, Path(config.data.cache_dir))
+    logger.info(describe_cache(cache))
+    lines, warnings = summarize(cache, config.data)
+    for line in lines:
+        logger.info(line)
+    for warning in warnings:
+        logger.warning(warning)
+    if fixed_tokens is not None:
+        error = find_capacity_error(
+            cache,
+            config.data,
+            needed_blocks=plan.total_blocks,
+            context_length=context_length,
+            command=partial(format_prepare_command, overrides),
+        )
+        if error is not None:
+            raise DataError(error)
+    if fixed_set is not None and fixed_tokens is not None:
+        spec = FixedSetSpec.from_model(config.model, fixed_tokens=fixed_tokens)
+        digest = make_fixed_set(fixed_set, cache, spec)
+        logger.info(f"{fixed_set}: {spec.num_rows} rows of {spec.context_length} targets, digest {digest}")
+    return 0
+
+
+def _prepare_in_turn(prepare_once: Callable[[], TokenCache], path: Path) -> TokenCache:
+    """Prepare a cache. One of several ranks waits for a busy cache, because its error would end all ranks.
+
+    The cache's lock selects the rank that builds it, so every node with a local disk gets a copy.
+    """
+    while True:
+        try:
+            return prepare_once()
+        except CacheBusyError:
+            if (info := read_rank_info()).size == 1:
+                raise
+        logger.info(f"{path}: rank {info.rank} is waiting for the process that prepares it")
+        while is_locked(get_partial_path(path) / LOCK_FILE):
+            time.sleep(0.2)

@@ -1,0 +1,96 @@
+"""`conventions.json`: the tokenizer files, special ids and length limit that a run keeps from a Hugging Face model.
+
+They share one file, so that no program mistakes the run for a transformers folder. Does not import torch.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.pretrained.source import GENERATION_CONFIG, PretrainedModel
+from llama_c4.runtime.atomic_io import format_strict_json
+from llama_c4.storage.checkpoint.json_records import read_optional_record
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
+
+CONVENTIONS_FILE = "conventions.json"
+TOKENIZER_FILES = (TOKENIZER_FILE, "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Conventions:
+    """How a Hugging Face model, and every run that descends from it, encodes and ends a text.
+
+    Attributes:
+        bos_id: The `bos_token_id` in config.json.
+        pad_id: The `pad_token_id` in config.json.
+        eos_ids: The model's EOS ids, followed by the document separators that it has been trained with since.
+        max_context_length: The longest sequence that the model supports.
+        generation: The fields of generation_config.json.
+        files: Name → text of those `TOKENIZER_FILES` that the model has.
+    """
+
+    bos_id: int | None
+    pad_id: int | None
+    eos_ids: tuple[int, ...]
+    max_context_length: int
+    generation: Mapping[str, Any]
+    files: Mapping[str, str]
+
+    def serialize(self) -> str:
+        """Return the content of conventions.json."""
+        return format_strict_json(dataclasses.asdict(self))
+
+    def build_config_fields(self, context_length: int) -> dict[str, Any]:
+        """Build the fields of config.json for a model that was last trained at `context_length`."""
+        return {
+            "bos_token_id": self.bos_id,
+            "eos_token_id": self.eos_ids[0] if len(self.eos_ids) == 1 else list(self.eos_ids) or None,
+            "pad_token_id": self.pad_id,
+            "max_position_embeddings": max(context_length, self.max_context_length),
+        }
+
+    def build_export_files(self, *, tokenizer: bool) -> dict[str, bytes]:
+        """Build the files of a transformers folder, other than config.json and the weights: name → content."""
+        ids = {key: value for key, value in self.build_config_fields(0).items() if key.endswith("_token_id")}
+        generation = {**ids, **self.generation, "eos_token_id": ids["eos_token_id"]}
+        files = {name: self.files[name] for name in TOKENIZER_FILES if tokenizer and name in self.files}
+        files[GENERATION_CONFIG] = format_strict_json(generation)
+        files[CONVENTIONS_FILE] = dataclasses.replace(self, files={}).serialize()  # the files are next to it
+        return {name: text.encode() for name, text in files.items()}
+
+
+def collect_conventions(model: PretrainedModel) -> Conventions:
+    """Read the conventions from the files of a model in the transformers format, downloading them if necessary.
+
+    Raises:
+        CheckpointError: A file cannot be read.
+    """
+    files, pad_id = {}, model.read_json("config.json").get("pad_token_id")
+    for name in TOKENIZER_FILES:
+        if (file := model.find_file(name, optional=True)) is not None:
+            try:
+                files[name] = file.read_bytes().decode("utf-8-sig")
+            except (OSError, UnicodeError) as error:
+                raise CheckpointError(f"{file} cannot be read as UTF-8 ({error}). Copy or download it again.") from None
+    return Conventions(
+        bos_id=model.bos_id,
+        pad_id=pad_id if isinstance(pad_id, int) else None,
+        eos_ids=model.eos_ids,
+        max_context_length=model.max_context_length,
+        generation=model.read_json(GENERATION_CONFIG),
+        files=files,
+    )
+
+
+def read_conventions(folder: Path) -> Conventions | None:
+    """Read the conventions.json of a run or an export, or return None if it has none.
+
+    Raises:
+        CheckpointError: The file is unreadable or corrupt.
+    """
+    return read_optional_record(folder / CONVENTIONS_FILE, Conventions)

@@ -1,0 +1,149 @@
+"""File and folder names inside a run folder. Numbers are zero-padded, so names sort by training progress."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.code_version import PACKAGE_DIR
+from llama_c4.runtime.user_code.record import VERSIONS_FILE
+from llama_c4.storage.checkpoint.header import Position
+
+FINAL_FILE = "final.pt"
+RECOVERY_FOLDER = "rescue"
+CHECKPOINTS_FOLDER = "checkpoints"
+TRUNK_FILE = "trunk.pt"
+WEIGHTS_FILE = "model.safetensors"
+CONFIG_FILE = "config.yaml"
+HYDRA_FILE = "hydra.yaml"
+STATUS_FILE = "status.json"
+METRICS_FILE = "metrics.jsonl"
+RESULT_FILE, BEST_FILE = "result.json", "best.json"
+ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE = "environment.json", "lineage.jsonl", "run.log"
+STATE_FILE = "state.pt"
+TOKENIZER_FILE, TOKENIZER_INFO_FILE = "tokenizer.json", "tokenizer_info.json"
+
+SCALARS_FILE = Path("dynamics", "scalars.jsonl")
+UNITS_FILE = Path("dynamics", "units.json")
+ARRAYS_FOLDER = Path("dynamics", "arrays")
+ANALYSIS_FOLDER = Path("dynamics", "analysis")
+MICRO_BATCHES_FOLDER = Path("micro_batches")
+GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER = Path("gradients"), Path("updates"), Path("token_losses")
+STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
+"""Folders with one file per measured update, named `update_00000123.*`."""
+RECORD_NAMES = (*dict.fromkeys(folder.parts[0] for folder in STEP_FOLDERS), METRICS_FILE)
+"""The files and folders that grow during training. An attempt truncates them to the checkpoint that it loads."""
+RUN_NAMES = frozenset({
+    *(CONFIG_FILE, STATUS_FILE, RESULT_FILE, BEST_FILE, ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE, *RECORD_NAMES),
+    *(FINAL_FILE, TRUNK_FILE, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, "trunk.json", "origin.json", "conventions.json"),
+    *(".lock", "code", "evaluations.jsonl", "other_caches", "samples.json", "tasks", "validation_sums", "wandb.json"),
+})  # fmt: skip
+"""Every file and folder that belongs to the run itself, so that no Hydra output may take its name."""
+PROBE_SET_PATTERN = "probe_set_*.safetensors"
+"""Glob pattern of the probe sets, next to `SCALARS_FILE`: fixed samples of sequences for measuring dynamics."""
+STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
+"""Name of a per-step file or folder in a run exported as a dataset; see `studies/published/layout.py`."""
+PUBLISHED_ANALYSES = "posthoc_curvature"  # folder of the curvature analyses in an exported run
+CHECKSUMS_FILE = "SHA256SUMS"
+"""The checksum list at the root of a dataset export."""
+
+_FINAL_NAME = re.compile(r"final(-update-\d+)?\.pt")
+_EPOCH_NAME = re.compile(r"epoch-\d+")
+_RECOVERY_NAME = re.compile(r"update-\d+-sequence-\d+\.pt")
+
+
+def check_path_exists(path: Path) -> None:
+    """Raise CheckpointError if the path of a run or checkpoint does not exist."""
+    if path.exists():
+        return
+    if path.parent.name == CHECKPOINTS_FOLDER and (path.parent.parent / CONFIG_FILE).is_file():
+        epochs = sorted(folder.name for folder in path.parent.glob("epoch-*") if _EPOCH_NAME.fullmatch(folder.name))
+        listed = ", ".join(epochs if len(epochs) <= 6 else [*epochs[:3], "…", *epochs[-2:]])
+        hint = f"Choose from {listed}" if epochs else "training.checkpoint_policy=interval saves epoch checkpoints"
+        raise CheckpointError(f"{path} does not exist. {hint}.")
+    raise CheckpointError(f"{path} does not exist. List the runs with `llama-c4 runs`.")
+
+
+def find_run_folder(path: Path) -> Path | None:
+    """Return the run folder that is `path` or contains the checkpoint at `path`, or None if there is none."""
+    candidates = (path, *list(path.absolute().parents)[:3])
+    return next(
+        (folder for folder in candidates if (folder / CONFIG_FILE).is_file() and (folder / STATUS_FILE).is_file()), None
+    )
+
+
+def find_enclosing_run(file: Path) -> Path | None:
+    """Return the run folder or export that contains a file, directly or through a link, or None."""
+    markers = (CONFIG_FILE, VERSIONS_FILE, STATUS_FILE, FINAL_FILE, WEIGHTS_FILE, RESULT_FILE)
+    installations = (Path(sys.prefix), Path(sys.base_prefix), PACKAGE_DIR)
+    for location in (file.absolute(), file.resolve()):
+        for folder in () if any(map(location.is_relative_to, installations)) else location.parents:
+            names = {name for name in markers if os.access(folder / name, os.F_OK)}
+            if VERSIONS_FILE in names or (CONFIG_FILE in names and len(names) > 1):
+                return folder
+    return None
+
+
+def find_standalone_weights(path: Path) -> Path | None:
+    """Return the safetensors file that is `path` or is in the folder `path`.
+
+    Return None if there is no such file, or if its folder is a run folder or an epoch checkpoint.
+    """
+    file = path / WEIGHTS_FILE if path.is_dir() else path
+    is_standalone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
+    return file if is_standalone and not (file.parent / STATUS_FILE).is_file() else None
+
+
+def is_hydra_output(folder: Path) -> bool:
+    """Check whether a folder is a `hydra.output_subdir`. Such a folder has a config.yaml but is not a run folder."""
+    # Unlike Path.exists, os.access does not raise for a folder without search permission.
+    names = {name for name in (HYDRA_FILE, "overrides.yaml", METRICS_FILE) if os.access(folder / name, os.F_OK)}
+    return names == {HYDRA_FILE, "overrides.yaml"}
+
+
+def find_config_folder(path: Path) -> Path | None:
+    """Return the nearest folder with a config.yaml above a file: its parent, or the enclosing checkpoint or run."""
+    return next((folder for folder in list(path.absolute().parents)[:3] if (folder / CONFIG_FILE).is_file()), None)
+
+
+def get_epoch_folder(run_dir: Path, epoch: int) -> Path:
+    """Return the folder of the checkpoint after an epoch (1-based)."""
+    return run_dir / CHECKPOINTS_FOLDER / f"epoch-{epoch:04d}"
+
+
+def get_worker_weights_path(worker: int) -> Path:
+    """Return the path of one simulated worker's weights, relative to the epoch checkpoint."""
+    return Path(f"worker-{worker:03d}") / WEIGHTS_FILE
+
+
+def get_final_path(update: int) -> Path:
+    """Return the path, relative to the run folder, of a final checkpoint that is named for its update count."""
+    return Path(f"final-update-{update:08d}.pt")
+
+
+def list_steps(folder: Path) -> list[tuple[Path, int]]:
+    """List the `step_N` entries of an exported run's subfolder as (path, N) pairs, sorted by name."""
+    matches = [(path, STEP_NAME.fullmatch(path.name)) for path in sorted(folder.glob("step_*"))]
+    return [(path, int(match[1])) for path, match in matches if match]
+
+
+def get_recovery_path(run_dir: Path, position: Position) -> Path:
+    """Return the path of the recovery checkpoint (a periodic checkpoint for resuming) at a position in training."""
+    return run_dir / RECOVERY_FOLDER / f"update-{position.update:08d}-sequence-{position.sequences:012d}.pt"
+
+
+def list_recovery_checkpoints(run_dir: Path) -> list[Path]:
+    """List the recovery checkpoints, oldest first."""
+    files = sorted((run_dir / RECOVERY_FOLDER).glob("*.pt"))
+    return [path for path in files if _RECOVERY_NAME.fullmatch(path.name)]
+
+
+def list_checkpoints(run_dir: Path) -> list[Path]:
+    """List all checkpoint files that a run can resume from, excluding files that were renamed as corrupt or old."""
+    finals = [path for path in sorted(run_dir.glob("*.pt")) if _FINAL_NAME.fullmatch(path.name) and path.exists()]
+    folders = [path for path in sorted((run_dir / CHECKPOINTS_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
+    epoch_files = [folder / STATE_FILE for folder in folders]
+    return [*finals, *filter(Path.is_file, epoch_files), *list_recovery_checkpoints(run_dir)]

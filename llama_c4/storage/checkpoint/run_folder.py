@@ -1,0 +1,275 @@
+"""The run folder: one process at a time claims (locks) it for writing, and any process can read it at any time.
+
+    .lock              held by the training process (runtime/folder_lock.py)
+    config.yaml        the resolved, self-contained config
+    origin.json        the source of a run that did not start from random weights (origin.py)
+    conventions.json   the tokenizer files and special ids of a Hugging Face source (conventions.py)
+    environment.json   software versions, hardware and code version of the latest attempt
+    status.json        the run's current state and its run id
+    lineage.jsonl      one line per attempt: host, process, loaded checkpoint and changed machine settings
+    code/              hashes and copies of the code that the `_target_`s name (runtime/user_code/record.py)
+    metrics.jsonl      metric records (metrics package)
+    run.log            the human-readable log
+    result.json        the final result
+    best.json          the best periodic validation result
+    final.pt, checkpoints/, rescue/    checkpoints (store.py)
+
+An attempt is one start or resumption of the run. `run.state` decides what a command does with an existing folder.
+
+Every file is written atomically or line by line, so the same command can resume a run that was killed at any point.
+Does not import torch.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal
+
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.formatting import current_timestamp, format_count
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import (
+    append_json_line,
+    move_aside,
+    read_json,
+    remove_temp_files,
+    sync_folder,
+    write_json,
+    write_text,
+)
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, read_holder
+from llama_c4.storage.checkpoint.paths import (
+    BEST_FILE,
+    CHECKPOINTS_FOLDER,
+    CONFIG_FILE,
+    ENVIRONMENT_FILE,
+    LINEAGE_FILE,
+    RECORD_NAMES,
+    RECOVERY_FOLDER,
+    RESULT_FILE,
+    STATUS_FILE,
+    is_hydra_output,
+)
+
+logger = get_logger(__name__)
+
+Status = Literal["starting", "training", "evaluating", "finished", "interrupted", "failed", "diverged"]
+
+ACCEPTED_KEY = "accepted_code_change"
+"""Marks a line of lineage.jsonl that records an accepted edit of user code instead of an attempt."""
+OLD_LABEL = "old"
+_STATUS_INTERVAL_SECONDS = 2.0
+"""Minimum time between two writes of status.json with the same state. State changes are written immediately."""
+
+
+class RunFolder:
+    """A claimed run folder. Use it as a context manager, or call `release`.
+
+    Attributes:
+        run_id: Twelve hex digits, shared by all attempts of the run.
+        is_new: True if the folder held no run before.
+        user_code: Key → digest of the code of each custom target in this attempt, for lineage.jsonl.
+    """
+
+    def __init__(self, path: Path, *, lock: FolderLock, run_id: str, is_new: bool) -> None:
+        """Wrap a folder that is already locked. Call `RunFolder.claim` instead of this constructor."""
+        self.path = path
+        self.run_id = run_id
+        self.is_new = is_new
+        self.user_code: Mapping[str, str] = {}
+        self._lock = lock
+        self._last_status: tuple[str, float] = ("", 0.0)
+
+    @classmethod
+    def claim(cls, path: Path, *, config_yaml: str) -> RunFolder:
+        """Lock the folder for this process, creating it if necessary, and remove leftover temporary files.
+
+        Args:
+            config_yaml: The resolved config, written if the folder is new. A resumed folder keeps its config until
+                `record_start`.
+        Raises:
+            CheckpointError: The folder is in use, is not a run folder or cannot be created.
+        """
+        check_usable(path)
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise CheckpointError(_describe_mkdir_error(path, error)) from error
+        lock = FolderLock(path)
+        try:
+            for subfolder in (path, path / RECOVERY_FOLDER, path / CHECKPOINTS_FOLDER):
+                remove_temp_files(subfolder)
+            if (path / CONFIG_FILE).exists():
+                return cls(path, lock=lock, run_id=read_status(path)["run_id"], is_new=False)
+            sync_folder(path.parent)
+            folder = cls(path, lock=lock, run_id=secrets.token_hex(6), is_new=True)
+            folder.write_status("starting", update=0, targets=0, total_targets=None)
+            write_text(path / CONFIG_FILE, config_yaml)  # last, so that its presence implies a status.json
+            return folder
+        except BaseException:
+            lock.release()
+            raise
+
+    def __enter__(self) -> RunFolder:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        """Release the folder's lock. Idempotent."""
+        self._lock.release()
+
+    def keep_records(self) -> None:
+        """Rename the records of earlier attempts, before a run without a checkpoint trains from the beginning."""
+        paths = [self.path / name for name in RECORD_NAMES]
+        if recorded := [path for path in paths if path.is_dir() or (path.is_file() and path.stat().st_size)]:
+            kept = ", ".join(move_aside(path, label=OLD_LABEL).name for path in recorded)
+            logger.warning(
+                f"{self.path}: no checkpoint was found, so training starts again and loses at least "
+                f"{format_count(read_status(self.path).get('update', 0), 'update')}. The records are kept as {kept}."
+            )
+
+    def record_start(
+        self,
+        *,
+        config_yaml: str,
+        code_version: str,
+        total_targets: int,
+        resumed_from: Path | None,
+        update: int,
+        sequences: int,
+        machine_changes: Sequence[str] = (),
+        is_extended: bool = False,
+        digests: Mapping[str, str] | None = None,
+    ) -> None:
+        """Write this attempt's config.yaml and append a line to lineage.jsonl, after any checkpoint has been loaded.
+
+        If an earlier attempt left a result.json, the file is kept as result.json.old-N.
+
+        Args:
+            config_yaml: The resolved config.
+            code_version: The llama_c4 version, with the commit if known.
+            total_targets: The number of tokens that the whole run trains on.
+            resumed_from: The loaded checkpoint, or None when training from scratch.
+            update: The number of updates completed before this attempt.
+            sequences: The number of sequences consumed before this attempt.
+            machine_changes: The machine settings that differ from the checkpoint's, as "key: saved → current".
+            is_extended: True if the budget has grown.
+            digests: Name → hash of an input such as the initial weights or the data order. Each is added to the line.
+        """
+        if (self.path / RESULT_FILE).exists():
+            move_aside(self.path / RESULT_FILE, label=OLD_LABEL)
+        write_text(self.path / CONFIG_FILE, config_yaml)
+        line = {
+            "time": current_timestamp(),
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "run_id": self.run_id,
+            "code_version": code_version,
+            "resumed_from": None if resumed_from is None else str(resumed_from.relative_to(self.path)),
+            "update": update,
+            "sequences": sequences,
+            "total_targets": total_targets,
+            "machine_changes": list(machine_changes),
+            "extended": is_extended,
+            **(digests or {}),
+            **({"user_code": self.user_code} if self.user_code else {}),
+        }
+        append_json_line(self.path / LINEAGE_FILE, line)
+
+    def write_status(
+        self, state: Status, *, update: int, targets: int, total_targets: int | None, message: str = ""
+    ) -> None:
+        """Write status.json. An unchanged state is written at most every two seconds.
+
+        For a failed or diverged run, write errors are ignored so that they do not mask the original error.
+
+        Args:
+            update: Completed updates.
+            targets: Tokens trained on so far.
+            total_targets: Tokens that the whole run trains on, or None if not yet known.
+            message: The reason for the state, such as an error message.
+        """
+        last_state, written_at = self._last_status
+        has_state_changed = state != last_state
+        if not has_state_changed and time.monotonic() - written_at < _STATUS_INTERVAL_SECONDS:
+            return
+        status = {
+            "state": state,
+            "update": update,
+            "targets": targets,
+            "total_targets": total_targets,
+            "pid": os.getpid(),
+            "host": socket.gethostname(),
+            "time": current_timestamp(),
+            "message": message,
+            "run_id": self.run_id,
+        }
+        try:
+            write_json(self.path / STATUS_FILE, status, durable=has_state_changed)
+        except TrainingError:
+            if state not in ("failed", "diverged"):
+                raise
+        self._last_status = (state, time.monotonic())
+
+    def write_environment(self, environment: Mapping[str, Any]) -> None:
+        """Write environment.json. Raises TrainingError when it cannot be written."""
+        write_json(self.path / ENVIRONMENT_FILE, environment)
+
+    def write_result(self, result: Mapping[str, Any]) -> None:
+        """Write result.json. Raises TrainingError when it cannot be written."""
+        write_json(self.path / RESULT_FILE, result)
+
+    def write_best(self, best: Mapping[str, Any] | None) -> None:
+        """Write best.json, or remove it if `best` is None. Raises TrainingError when it cannot be written."""
+        if best is None:
+            (self.path / BEST_FILE).unlink(missing_ok=True)
+        else:
+            write_json(self.path / BEST_FILE, best)
+
+
+def read_status(path: Path) -> dict[str, Any]:
+    """Read a run folder's status.json. Raises CheckpointError if it is missing or corrupt."""
+    status = read_json(path / STATUS_FILE)
+    if not isinstance(status, dict) or not {"state", "run_id"} <= set(status):
+        raise CheckpointError(
+            f"{path / STATUS_FILE}: state or run_id is missing. The file was modified after llama_c4 wrote it; "
+            "restore the original."
+        )
+    return status
+
+
+def check_usable(path: Path) -> None:
+    """Raise CheckpointError if the path holds something other than a run or cannot be created."""
+    try:
+        existing = next(candidate for candidate in (path, *path.absolute().parents) if candidate.exists())
+    except OSError as error:  # a parent folder lacks search permission
+        raise CheckpointError(_describe_mkdir_error(path, error)) from error
+    if existing != path:
+        if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+            reason = "is not writable" if existing.is_dir() else "is a file"
+            raise CheckpointError(
+                f"{path} cannot be created, because {existing} {reason}; choose another run.output_dir"
+            )
+        return
+    if not path.is_dir():
+        raise CheckpointError(f"{path} is a file; choose another run.name or run.output_dir")
+    names = {entry.name for entry in path.iterdir()}
+    lock = path / LOCK_FILE
+    has_run_lock = LOCK_FILE in names and (lock.stat().st_size == 0 or "pid" in read_holder(lock))
+    # A Hydra application may train into its own output directory, which already holds .hydra/ and NAME.log.
+    other_names = [name for name in names if not is_hydra_output(path / name)]
+    is_unused = len(other_names) <= 1 and all(name.endswith(".log") and (path / name).is_file() for name in other_names)
+    if not is_unused and not has_run_lock and not {CONFIG_FILE, STATUS_FILE} <= names:
+        listed = ", ".join(sorted(names)[:5])
+        raise CheckpointError(f"{path} is not a run folder and is not empty ({listed}); choose another run.name")
+
+
+def _describe_mkdir_error(path: Path, error: OSError) -> str:
+    return f"{path} cannot be created ({error.strerror or error}); choose another run.output_dir"

@@ -1,0 +1,268 @@
+"""Decide when checkpoints are due, and write them to the run folder.
+
+    final.pt                        the final checkpoint, unless `training.checkpoint_policy` is `none`
+    checkpoints/epoch-0004/         an epoch checkpoint (epoch_checkpoint.py), if the policy is `interval` or `explicit`
+    rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run, under every policy
+
+Recovery checkpoints are saved on a timer and when the run is stopped, so that it can resume. Checkpoints are written
+atomically and never modified. Periodic recovery checkpoints are written asynchronously. All other checkpoints,
+including the recovery checkpoint of a stopping run, are written synchronously.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from llama_c4.config.errors import CheckpointError, DivergedError, RankError, TrainingError
+from llama_c4.config.schema import TrainingConfig
+from llama_c4.runtime.atomic_io import describe_write_error, make_folder, move_aside
+from llama_c4.storage.checkpoint.async_writer import AsyncWriter
+from llama_c4.storage.checkpoint.components import Components
+from llama_c4.storage.checkpoint.epoch_checkpoint import verify_epoch_checkpoint, write_epoch_checkpoint
+from llama_c4.storage.checkpoint.epoch_policy import select_checkpoint_epochs
+from llama_c4.storage.checkpoint.format import KIND_ORDINARY, verify_checkpoint, write_checkpoint
+from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
+from llama_c4.storage.checkpoint.paths import (
+    FINAL_FILE,
+    RECOVERY_FOLDER,
+    WEIGHTS_FILE,
+    get_epoch_folder,
+    get_recovery_path,
+    list_recovery_checkpoints,
+)
+from llama_c4.storage.checkpoint.resume import index_checkpoints
+from llama_c4.training_plan import Progress, Update
+
+
+class CheckpointStore:
+    """Saves a run's recovery, epoch and final checkpoints.
+
+    Attributes:
+        on_update: Called after every update and its evaluations, to save further checkpoints.
+    """
+
+    def __init__(
+        self,
+        run_dir: Path,
+        *,
+        training: TrainingConfig,
+        num_epochs: int,
+        header: CheckpointHeader,
+        components: Components,
+        weights: Callable[[], Mapping[str, Tensor]],
+        log: Callable[[str], None],
+        kind: str = KIND_ORDINARY,
+        worker_weights: Callable[[], Mapping[int, Mapping[str, Tensor]]] = dict,
+        saving: Callable[[], AbstractContextManager[object]] = nullcontext,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Set up the store and start the recovery timer.
+
+        Args:
+            header: The metadata that identifies the run in each checkpoint.
+            components: The components whose state is saved.
+            weights: Returns the state dict of a single model, for epoch checkpoints.
+            log: Reports warnings and renamed files.
+            kind: `ordinary` for a single model, `packed` for decentralized training.
+            worker_weights: Returns each worker's state dict in decentralized training, for epoch checkpoints.
+            saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
+                counted as training time.
+            clock: Returns the time in seconds, for the recovery timer.
+        Raises:
+            ConfigError: A requested checkpoint epoch does not exist.
+        """
+        self.on_update: Callable[[Progress], None] = lambda progress: None
+        self._dir = run_dir
+        self._training = training
+        self._checkpoint_epochs = select_checkpoint_epochs(training, num_epochs=num_epochs)
+        self._header, self._components = header, components
+        self._weights, self._worker_weights, self._kind = weights, worker_weights, kind
+        self._log = log
+        self._saving = saving
+        self._clock = clock
+        self._saved_at = clock()
+        self._writer = AsyncWriter()
+        self._has_logged_low_memory = False
+
+    def save_if_due(self, progress: Progress, update: Update) -> None:
+        """Save an epoch checkpoint if this update ends a selected epoch. Call this after the evaluations."""
+        self.on_update(progress)
+        if update.ends_epoch and update.epoch in self._checkpoint_epochs:
+            self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
+
+    def save_recovery_if_due(self, progress: Progress) -> None:
+        """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between micro-batches."""
+        self.raise_if_failed()
+        if self.is_recovery_due:
+            self.save_recovery_async(progress)
+
+    @property
+    def is_recovery_due(self) -> bool:
+        """True if `training.rescue.every_minutes` have passed since the last checkpoint."""
+        minutes = self._training.rescue.every_minutes
+        return minutes is not None and self._clock() - self._saved_at >= 60 * minutes
+
+    def save_recovery_async(self, progress: Progress) -> None:
+        """Save a recovery checkpoint asynchronously, or synchronously if there is too little memory for a copy.
+
+        Raises:
+            TrainingError: The previous asynchronous write or a synchronous write failed.
+        """
+        write = partial(self._write_recovery, _to_position(progress))
+        with self._blocking_save():
+            state_dicts = self._components.collect()
+            if not self._writer.start(state_dicts, write):
+                if not self._has_logged_low_memory:
+                    self._log(
+                        "warning: not enough memory for asynchronous checkpointing; "
+                        "recovery checkpoints will block training"
+                    )
+                self._has_logged_low_memory = True
+                write(state_dicts)
+        self._saved_at = self._clock()
+
+    def save_recovery(self, progress: Progress) -> Path:
+        """Save a recovery checkpoint synchronously and return its path. Only the two latest are kept."""
+        with self._blocking_save_logging_errors():
+            path = self._write_recovery(_to_position(progress), self._components.collect())
+        self._saved_at = self._clock()
+        return path
+
+    def save_start(self, progress: Progress, observer_states: Mapping[str, Any]) -> Path:
+        """Save a recovery checkpoint before the observers have started, with the given states in place of theirs."""
+        with self._blocking_save():
+            state_dicts = self._components.collect(observers=False) | dict(observer_states)
+            return self._write_recovery(_to_position(progress), state_dicts)
+
+    def _write_recovery(self, position: Position, state_dicts: Mapping[str, Any]) -> Path:
+        path = get_recovery_path(self._dir, position)
+        # Replace any checkpoint at the same position, because evaluations may have run since it was saved.
+        self._write_file(path, position, state_dicts)
+        others = [other for other in list_recovery_checkpoints(self._dir) if other != path]
+        for outdated in others[:-1]:
+            outdated.unlink(missing_ok=True)
+        return path
+
+    def wait(self) -> None:
+        """Wait for the pending asynchronous write."""
+        with self._blocking_save():
+            pass
+
+    def raise_if_failed(self) -> None:
+        """Re-raise the TrainingError of a failed asynchronous write, without blocking."""
+        self._writer.raise_if_failed()
+
+    def close(self) -> None:
+        """Wait for the pending asynchronous write, and log its error instead of raising it."""
+        try:
+            self._writer.wait()
+        except TrainingError as error:
+            self._log(f"warning: {error}")
+
+    def save_final(self, progress: Progress) -> None:
+        """Write final.pt after the last update, unless the policy is `none`.
+
+        If the run was extended to more tokens, its previous final.pt is kept as `final-update-NNNNNNNN.pt`.
+        """
+        path, position = self._dir / FINAL_FILE, _to_position(progress)
+        with self._blocking_save_logging_errors():
+            if self._training.checkpoint_policy != "none" and self._clear_path(path, position):
+                self._write_file(path, position, self._components.collect())
+
+    def finish(self) -> None:
+        """Remove the recovery checkpoints once the run has its result."""
+        shutil.rmtree(self._dir / RECOVERY_FOLDER, ignore_errors=True)
+
+    def get_weights_path(self, epoch: int) -> str | None:
+        """Return the path of an epoch's weights relative to the run folder, or None if that epoch is not saved."""
+        if epoch not in self._checkpoint_epochs:
+            return None
+        return str((get_epoch_folder(self._dir, epoch) / WEIGHTS_FILE).relative_to(self._dir))
+
+    @contextmanager
+    def _blocking_save(self) -> Iterator[None]:
+        """Enter the `saving` context and wait for the pending asynchronous write, re-raising its error."""
+        with self._saving():
+            self._writer.wait()
+            yield
+
+    @contextmanager
+    def _blocking_save_logging_errors(self) -> Iterator[None]:
+        """Like `_blocking_save`, but only log the pending write's error: the next checkpoint may still succeed."""
+        with self._saving():
+            self.close()
+            yield
+
+    def _write_file(self, path: Path, position: Position, state_dicts: Mapping[str, Any]) -> None:
+        with self._explain_save_errors(path):
+            make_folder(path.parent)
+            write_checkpoint(
+                path, state_dicts, header=self._header.to_json(), progress=_to_counters(position), kind=self._kind
+            )
+
+    def _save_epoch(self, progress: Progress, folder: Path) -> None:
+        position = _to_position(progress)
+        with self._blocking_save_logging_errors(), self._explain_save_errors(folder):
+            make_folder(folder.parent)
+            if self._clear_path(folder, position):
+                write_epoch_checkpoint(
+                    folder,
+                    self._components.collect(),
+                    weights=self._weights(),
+                    config=self._header.config,
+                    header=self._header.to_json(),
+                    progress=_to_counters(position),
+                    kind=self._kind,
+                    workers=self._worker_weights(),
+                )
+        self._saved_at = self._clock()
+
+    def _clear_path(self, path: Path, position: Position) -> bool:
+        """Move an existing file or folder at `path` aside. Return False if it already holds this checkpoint."""
+        if not path.exists():
+            return True
+        try:
+            checkpoint = verify_epoch_checkpoint(path) if path.is_dir() else verify_checkpoint(path)
+        except CheckpointError as error:
+            moved = move_aside(path, label="damaged")
+            self._log(f"warning: {error}; moved to {moved.name}")
+            return True
+        saved = Position.from_json(checkpoint.progress, file=str(path))
+        if saved == position:
+            return False
+        renamed = path.with_name(f"{path.stem}-update-{saved.update:08d}{path.suffix}")
+        # "shorter": the checkpoint is from before the run was extended.
+        moved = move_aside(path, label="shorter") if renamed.exists() or path.is_dir() else path.rename(renamed)
+        self._log(f"keeping {path.name} from {saved} as {moved.name}")
+        return True
+
+    @contextmanager
+    def _explain_save_errors(self, path: Path) -> Iterator[None]:
+        """Extend the error message of a failed save with the path of the latest intact checkpoint."""
+        try:
+            yield
+        except (DivergedError, RankError):  # detected while collecting the state; not a write error
+            raise
+        except (TrainingError, OSError) as error:
+            reason = describe_write_error(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)
+            fallback = "there is no older checkpoint"
+            if checkpoints := index_checkpoints(self._dir):
+                latest = max(checkpoints)
+                fallback = f"the latest intact checkpoint is {checkpoints[latest]} ({latest})"
+            raise TrainingError(f"{reason}; {fallback}; free some space and run the same command again") from error
+
+
+def _to_position(progress: Progress) -> Position:
+    return Position(update=progress.update, sequences=progress.sequences, micro_step=progress.micro_step)
+
+
+def _to_counters(position: Position) -> dict[str, int]:
+    return {"update": position.update, "micro_step": position.micro_step, "sequences": position.sequences}

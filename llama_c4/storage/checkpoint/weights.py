@@ -1,0 +1,191 @@
+"""Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file.
+
+An epoch checkpoint is a folder, `checkpoints/epoch-NNNN`; a checkpoint file is a single `.pt` file such as final.pt.
+Packed workers are the model replicas of decentralized training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.model.arena import ArenaLayout
+from llama_c4.optim.packed_optimizer import select_moments
+from llama_c4.storage.checkpoint.epoch_checkpoint import read_epoch_weights
+from llama_c4.storage.checkpoint.format import (
+    KIND_ORDINARY,
+    Checkpoint,
+    CorruptCheckpointError,
+    read_checkpoint,
+    read_index,
+)
+from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
+from llama_c4.storage.checkpoint.paths import STATE_FILE, check_path_exists, list_checkpoints
+from llama_c4.storage.checkpoint.resume import read_indexes
+from llama_c4.storage.checkpoint.run_folder import RESULT_FILE
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weights:
+    """The weights of a single model or of packed workers.
+
+    Attributes:
+        path: The source file or epoch checkpoint.
+        weights: The state dict of a single model, on the CPU. For packed workers, the mean over `workers`.
+        workers: Worker index → state dict, excluding diverged workers. Empty for a single model.
+    """
+
+    path: Path
+    weights: Mapping[str, Tensor]
+    workers: Mapping[int, Mapping[str, Tensor]]
+
+    def select(self, worker: int | None) -> Mapping[str, Tensor]:
+        """Return one packed worker's weights. With `worker=None`, return `weights`.
+
+        Raises:
+            CheckpointError: There is no such worker.
+        """
+        if worker is None:
+            return self.weights
+        if not self.workers:
+            raise CheckpointError(f"{self.path}: this is a single model without workers; do not select a worker")
+        if worker not in self.workers:
+            available = ", ".join(map(str, self.workers))
+            raise CheckpointError(
+                f"{self.path}: worker {worker} does not exist or has diverged; choose from {available}"
+            )
+        return self.workers[worker]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredWeights(Weights):
+    """Weights from a checkpoint, with the checkpoint's metadata.
+
+    Attributes:
+        header: Identifies the run.
+        position: The training progress at the checkpoint.
+        skipped_errors: The errors of the corrupt checkpoints that were skipped.
+        are_evaluation_weights: True if the checkpoint file also holds different training weights, as it does for a
+            schedule-free optimizer.
+    """
+
+    header: CheckpointHeader
+    position: Position
+    skipped_errors: tuple[str, ...] = ()
+    are_evaluation_weights: bool = False
+
+
+def load_weights(path: Path, *, training: bool = False) -> StoredWeights:
+    """Verify a checkpoint and load its weights.
+
+    Args:
+        path: A run folder (for its latest valid checkpoint), an epoch checkpoint or a checkpoint file.
+        training: Load the weights that training continues from, even if the optimizer has separate evaluation weights.
+    """
+    check_path_exists(path)
+    epoch_folder = next((p for p in list(path.parents)[:2] if (p / STATE_FILE).is_file()), None)
+    if epoch_folder is not None and path.name != STATE_FILE:
+        raise CheckpointError(
+            f"{path} is inside an epoch checkpoint; pass {epoch_folder} instead, with --worker K to select a worker"
+        )
+    if path.is_file():
+        return _extract_weights(path, read_checkpoint(path), training)
+    if (path / STATE_FILE).is_file():
+        weights, _ = read_epoch_weights(path)
+        index = read_index(path / STATE_FILE)
+        if index.kind == KIND_ORDINARY and not training:
+            return _build_stored_weights(path, index, weights, {})
+        return _extract_weights(path, read_checkpoint(path / STATE_FILE), training)
+    files = list_checkpoints(path)
+    try:
+        return _load_latest(path, training)
+    except CheckpointError:
+        if all(file.exists() for file in files):
+            raise
+    return load_weights(path, training=training)  # the run is still training and has just rotated its checkpoints
+
+
+def _load_latest(run_dir: Path, training: bool) -> StoredWeights:
+    """Load the latest valid checkpoint of a run. If all are corrupt, the error lists each of them."""
+    errors: list[str] = []
+    indexes = read_indexes(run_dir, lambda file, error: errors.append(str(error)))
+    for _, file in sorted(((position, file) for position, file, _ in indexes), reverse=True):
+        try:
+            return replace(_extract_weights(file, read_checkpoint(file), training), skipped_errors=tuple(errors))
+        except CorruptCheckpointError as error:
+            errors.append(str(error))
+    listed = "".join(f"\n  {message}" for message in errors)
+    no_checkpoint = "no checkpoint found; pass a run folder that contains a checkpoint, or the path of a checkpoint"
+    trainer_folders = [file.parent for file in run_dir.glob("checkpoint-*/*config.json")]  # of transformers' Trainer
+    if names := sorted({folder.name for folder in trainer_folders}, key=lambda name: (len(name), name)):
+        no_checkpoint = (
+            f"no checkpoint found, but it contains {', '.join(names if len(names) <= 5 else ['…', *names[-5:]])}; "
+            f"pass one of them, such as {run_dir / names[-1]}"
+        )
+    if (run_dir / RESULT_FILE).is_file():
+        overrides = "run.on_finished=restart training.checkpoint_policy=final"
+        no_checkpoint = f"the run finished without keeping a checkpoint; to get one, train it again with {overrides}"
+    reason = f"all checkpoints are corrupt:{listed}" if errors else no_checkpoint
+    raise CheckpointError(f"{run_dir}: {reason}")
+
+
+def _extract_weights(path: Path, checkpoint: Checkpoint, training: bool) -> StoredWeights:
+    try:
+        engine = checkpoint.parts["engine"]  # `parts` holds the state dicts; "engine" has the model and the optimizer
+        if checkpoint.kind == KIND_ORDINARY:
+            key = "evaluation_model" if "evaluation_model" in engine and not training else "model"
+            stored = _build_stored_weights(path, checkpoint, engine[key], {})
+            return replace(stored, are_evaluation_weights=key != "model")
+        # The parameters are one flat tensor, [workers, elements], which the layout maps to names.
+        layout, storage = ArenaLayout.from_json(engine["layout"]), engine["parameters"]
+        active_workers = [i for i in range(len(storage)) if i not in engine["diverged"]]
+    except (KeyError, TypeError):
+        raise CheckpointError(f"{path}: checkpoint has no weights (components: {sorted(checkpoint.parts)})") from None
+    return _build_stored_weights(
+        path,
+        checkpoint,
+        layout.mean(storage[active_workers]),
+        {i: layout.worker_views(storage, i) for i in active_workers},
+    )
+
+
+def _build_stored_weights(
+    path: Path, checkpoint: Checkpoint, weights: Mapping[str, Tensor], workers: Mapping[int, Mapping[str, Tensor]]
+) -> StoredWeights:
+    return StoredWeights(
+        path=path,
+        weights=weights,
+        workers=workers,
+        header=CheckpointHeader.from_json(checkpoint.header, file=str(path)),
+        position=Position.from_json(checkpoint.progress, file=str(path)),
+    )
+
+
+def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] | None:
+    """Load the optimizer state that belongs to the weights, in the format of `optim.named_state`.
+
+    A custom optimizer's state stays encoded.
+
+    Args:
+        worker: The index of a packed worker; None selects the single model, or the mean of the workers.
+    Returns:
+        None for the mean of packed workers, which has no optimizer state.
+    """
+    path = stored.path / STATE_FILE if stored.path.is_dir() else stored.path
+    checkpoint = read_checkpoint(path)
+    optimizer_state: dict[str, Any] = checkpoint.parts["engine"]["optimizer"]
+    if checkpoint.kind == KIND_ORDINARY:
+        return optimizer_state
+    if worker is None:
+        return None
+    layout = ArenaLayout.from_json(checkpoint.parts["engine"]["layout"])
+    step = optimizer_state["counts"][worker]
+    parameters = {name: {"step": step} for name in layout.slices}
+    for (moment, name), tensor in select_moments(optimizer_state["storages"], worker, layout.worker_views).items():
+        parameters[name][moment] = tensor
+    return {"name": optimizer_state["name"], "rule": optimizer_state["rule"], "parameters": parameters if step else {}}

@@ -1,0 +1,286 @@
+"""Show training progress: a bar on a terminal, plain lines otherwise. Output errors never stop a run.
+
+Progress is counted in updates (optimizer steps) and tokens. Names in the code call a count of tokens `targets`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import IO, Literal, TextIO
+
+from rich.console import Console
+from rich.text import Text
+
+from llama_c4.config.formatting import format_duration
+from llama_c4.log import get_logger
+from llama_c4.runtime.progress_line import build_live_line, render_progress_line
+from llama_c4.storage.metrics.console_text import RemainingTimeEstimator, format_number, format_record
+from llama_c4.storage.metrics.formatting import format_compact
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE, TRAINING_PHASE, Display
+from llama_c4.training_plan import TrainingPlan
+
+logger = get_logger(__name__)
+
+_WARNING_PATTERN = re.compile(r"(\[.*\] )?warning: ")
+"""Matches a warning message, with an optional `[run label]` prefix."""
+
+
+def build_display(
+    mode: Literal["auto", "bar", "plain", "off"], *, stream: TextIO | None, plan: TrainingPlan, final_targets: int = 0
+) -> Display | None:
+    """Build the console display of a run.
+
+    If the package's log level is above INFO, only warnings are shown. Above WARNING, nothing is shown.
+
+    Args:
+        mode: `auto` draws a bar on a terminal and prints plain lines otherwise; `off` shows nothing.
+        stream: Standard output; None if the process has none.
+        plan: The training plan, for totals and the time estimate.
+        final_targets: Number of tokens in the final evaluation; 0 if there is none.
+    """
+    if mode == "off" or stream is None or not logger.isEnabledFor(logging.WARNING):
+        return None
+    if not logger.isEnabledFor(logging.INFO):
+        return WarningSink(GuardedStream(sys.stderr or stream))
+    guarded_stream = GuardedStream(stream)
+    is_interactive = guarded_stream.isatty() and not Console(file=guarded_stream.as_file()).is_dumb_terminal
+    if mode == "bar" or (mode == "auto" and is_interactive):
+        return BarSink(guarded_stream, plan=plan, final_targets=final_targets)
+    return PlainSink(guarded_stream, plan=plan, final_targets=final_targets)
+
+
+def open_log(path: Path, *, plan: TrainingPlan, final_targets: int = 0) -> PlainSink:
+    """Open run.log for appending timestamped lines, at any log level. If the disk is full, the run continues."""
+    stream = GuardedStream(path.open("a", encoding="utf-8"))
+    return PlainSink(stream, plan=plan, final_targets=final_targets, timestamp=_format_timestamp)
+
+
+def _format_timestamp() -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S")
+
+
+class GuardedStream:
+    """A text stream that never raises. After a failed write (closed, hung up or full), it discards all output.
+
+    Unencodable characters are written as "?". A broken stream is redirected to the null device, because the interpreter
+    would otherwise fail to flush it at exit and change the exit code.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self.has_failed = False
+        self.encoding = getattr(stream, "encoding", None) or "ascii"
+
+    def write(self, text: str) -> int:
+        if not self.has_failed:
+            encodable = text.encode(self.encoding, "replace").decode(self.encoding)
+            self._attempt(lambda: self._stream.write(encodable))
+        return len(text)
+
+    def flush(self) -> None:
+        if not self.has_failed:
+            self._attempt(self._stream.flush)
+
+    def isatty(self) -> bool:
+        try:
+            return self._stream.isatty()
+        except ValueError:
+            return False
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
+
+    def close(self) -> None:
+        """Close the underlying stream."""
+        self._attempt(self._stream.close)
+
+    def as_file(self) -> IO[str]:
+        """Return this stream, typed as a file for libraries that require one."""
+        return self  # type: ignore[return-value]
+
+    def _attempt(self, action: Callable[[], object]) -> None:
+        try:
+            action()
+        except (OSError, ValueError):
+            self.has_failed = True
+            with contextlib.suppress(OSError, ValueError):
+                descriptor = self._stream.fileno()
+                null = os.open(os.devnull, os.O_WRONLY)
+                os.dup2(null, descriptor)
+                os.close(null)
+
+
+class WarningSink:
+    """A display that prints only warnings."""
+
+    def __init__(self, stream: GuardedStream) -> None:
+        self._stream = stream
+
+    def write(self, record: Record) -> None:
+        """Ignore the record."""
+
+    def message(self, text: str) -> None:
+        if _WARNING_PATTERN.match(text):
+            self._stream.write(f"{text}\n")
+            self._stream.flush()
+
+    def advance(self, update: int, num_tokens: int) -> None:
+        """Ignore the progress."""
+
+    def phase(self, name: str) -> None:
+        """Ignore the phase."""
+
+    def close(self, exit_code: int) -> None:
+        """Leave the stream open."""
+
+
+class PlainSink:
+    """A display that prints one line per record or message.
+
+    Args:
+        stream: Destination of the lines.
+        plan: The training plan, for totals and the time estimate.
+        final_targets: Number of tokens in the final evaluation; 0 if there is none.
+        timestamp: Returns the prefix of each line; None adds no prefix.
+    """
+
+    def __init__(
+        self,
+        stream: GuardedStream,
+        *,
+        plan: TrainingPlan,
+        final_targets: int = 0,
+        timestamp: Callable[[], str] | None = None,
+    ) -> None:
+        self._stream = stream
+        self._plan = plan
+        self._final_targets = final_targets
+        self._timestamp = timestamp
+        self._time_left = RemainingTimeEstimator(plan.total_targets, final_targets)
+
+    def write(self, record: Record) -> None:
+        self._time_left.add(record)
+        remaining = self._time_left.seconds_left(record["targets"]) if record["kind"] == "train" else None
+        self.message(format_record(record, plan=self._plan, seconds_left=remaining))
+
+    def message(self, text: str) -> None:
+        prefix = f"{self._timestamp()}  " if self._timestamp else ""
+        self._stream.write("".join(f"{prefix}{line}\n" for line in text.splitlines()))
+        self._stream.flush()
+
+    def advance(self, update: int, num_tokens: int) -> None:
+        """Ignore the progress: lines are printed only for records."""
+
+    def phase(self, name: str) -> None:
+        """Announce the final evaluation, the only long phase that produces no lines."""
+        if name == FINAL_EVALUATION_PHASE and self._time_left.begin_final():
+            remaining = format_duration(self._time_left.seconds_left(self._plan.total_targets))
+            self.message(
+                f"evaluating the full validation split, {format_compact(self._final_targets)} targets  {remaining} left"
+            )
+
+    def close(self, exit_code: int) -> None:
+        self._stream.flush()
+        if self._timestamp:  # a log file; stdout stays open
+            self._stream.close()
+
+
+class BarSink:
+    """A progress bar at the bottom of the terminal. Validation results and messages scroll above it."""
+
+    def __init__(self, stream: GuardedStream, *, plan: TrainingPlan, final_targets: int = 0) -> None:
+        self._plan = plan
+        self._console = Console(file=stream.as_file(), force_terminal=True, highlight=False, emoji=False)
+        self._time_left = RemainingTimeEstimator(plan.total_targets, final_targets)
+        self._train: Record | None = None
+        self._validation: Record | None = None
+        self._phase = "startup"
+        self._targets = 0
+        self._live = build_live_line(self._console, self._render, descriptor=stream.fileno)
+        self._live.start()
+
+    def write(self, record: Record) -> None:
+        self._time_left.add(record)
+        if record["kind"] == "train":
+            self._train = record
+            return
+        if record["kind"] == "validation":
+            self._validation = record
+        self.message(format_record(record, plan=self._plan))
+
+    def message(self, text: str) -> None:
+        self._console.print(Text(text))
+
+    def advance(self, update: int, num_tokens: int) -> None:
+        self._targets = num_tokens
+
+    def phase(self, name: str) -> None:
+        self._phase = name
+        if name == FINAL_EVALUATION_PHASE:
+            self._time_left.begin_final()
+
+    def close(self, exit_code: int) -> None:
+        self._phase = TRAINING_PHASE
+        self._live.stop()
+
+    def _render(self, width: int) -> Text:
+        return render_bar(
+            width=width,
+            targets=self._targets,
+            plan=self._plan,
+            train=self._train,
+            validation=self._validation,
+            phase=self._phase,
+            seconds_left=self._time_left.seconds_left(self._targets),
+            supports_unicode=not self._console.options.ascii_only,
+        )
+
+
+def render_bar(
+    *,
+    width: int,
+    targets: int,
+    plan: TrainingPlan,
+    train: Record | None,
+    validation: Record | None,
+    phase: str,
+    seconds_left: float | None,
+    supports_unicode: bool = True,
+) -> Text:
+    """Render the progress bar in at most `width` cells, dropping the least important fields first.
+
+    Args:
+        width: Width of the terminal.
+        targets: Tokens trained on so far.
+        plan: The training plan, for the total.
+        train: The latest training record.
+        validation: The latest validation record.
+        phase: The current phase, shown as a label unless it is training.
+        seconds_left: Estimated remaining time; None is shown as a dash.
+        supports_unicode: Whether the terminal supports box-drawing characters.
+    """
+    fraction = targets / plan.total_targets
+    fields = [
+        (0, f"{100 * fraction:5.1f}%"),
+        (3, f"{format_compact(targets)}/{format_compact(plan.total_targets)} targets"),
+    ]
+    if train is not None:
+        fields.append((1, f"loss {format_number(train['loss'], '.4f')}"))
+    if validation is not None:
+        fields.append((5, f"validation {format_number(validation['loss'], '.4f')}"))
+    if train is not None:
+        fields += [
+            (6, f"lr {format_number(train['lr'], '.2e')}"),
+            (4, f"{format_compact(train['targets_per_second'])}/s"),
+        ]
+    fields.append((2, f"{format_duration(seconds_left)} left"))
+    label = "" if phase == TRAINING_PHASE else phase
+    return render_progress_line(fraction, fields, width=width, label=label, supports_unicode=supports_unicode)

@@ -1,0 +1,292 @@
+"""Aggregate updates (optimizer steps) into metric records and dispatch them to the sinks and displays.
+
+The journal is the run's `metrics.jsonl`, and `targets` is a count of (predicted) tokens. An attempt is one execution of
+a run; each resume starts a new attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from llama_c4.storage.metrics.best_validation import BestTracker
+from llama_c4.storage.metrics.communication_totals import CommunicationTotals
+from llama_c4.storage.metrics.records import (
+    VALIDATION_KINDS,
+    Record,
+    build_worker_fields,
+    check_record,
+    from_line,
+    to_strict,
+)
+from llama_c4.storage.metrics.sinks import TRAINING_PHASE, Display, ExternalSink, JsonlSink, Sink
+from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
+from llama_c4.storage.metrics.window import StepOutcome, Window
+from llama_c4.training_plan import Progress, Update
+
+
+class RunLogger:
+    """Builds training records and sends every record to the journal, the sinks and the displays.
+
+    A training record is written every `log_every` updates and after the last update. It covers the logging window,
+    which is the updates since the previous record. Time inside `phase` counts as elapsed time but not as training time.
+
+    Args:
+        journal: The run's `metrics.jsonl`.
+        sinks: W&B and TensorBoard, if enabled.
+        displays: Receive records, messages, phase changes and the progress after each update.
+        log_every: Updates per training record.
+        num_updates: Total number of updates in the run.
+        clock: Started with the process, so that startup counts as elapsed time.
+        memory: Tracks the peak memory of training.
+        synchronize: Waits for the device. Called at phase boundaries, so that queued work is timed in the right phase.
+        before_write: Called before each record is written. It raises if the record's values may be corrupt.
+        on_best: Called with the record (as strict JSON values) whenever the loss on the validation subset reaches a new
+            minimum. `begin` also calls it once with the restored best record, or with None.
+    """
+
+    def __init__(
+        self,
+        journal: JsonlSink,
+        *,
+        sinks: Sequence[ExternalSink] = (),
+        displays: Sequence[Display] = (),
+        log_every: int,
+        num_updates: int,
+        clock: TrainingClock,
+        memory: PeakMemory,
+        synchronize: Callable[[], object] = lambda: None,
+        before_write: Callable[[], None] = lambda: None,
+        on_best: Callable[[dict[str, Any] | None], None] = lambda record: None,
+    ) -> None:
+        self._journal = journal
+        self._external_sinks = sinks
+        self._sinks: list[Sink] = [journal, *sinks]
+        self._displays = list(displays)
+        self._log_every = log_every
+        self._num_updates = num_updates
+        self._clock = clock
+        self._memory = memory
+        self._synchronize = synchronize
+        self._before_write = before_write
+        self._on_best = on_best
+        self._best = BestTracker()
+        self.communication = CommunicationTotals()
+        self._window = Window()
+        self._last_training_seconds = 0.0
+        self._last_elapsed_seconds = 0.0
+        self._rows = 0
+        self._num_padding = 0
+        self._phases: list[str] = []
+        self._has_begun = False
+
+    @property
+    def best(self) -> dict[str, Any] | None:
+        """The record with the lowest loss on the validation subset so far, as strict JSON values."""
+        return None if self._best.record is None else to_strict(self._best.record)
+
+    @property
+    def training_seconds(self) -> float:
+        """Training time, summed over all attempts."""
+        return self._clock.training_seconds
+
+    @property
+    def elapsed_seconds(self) -> float:
+        """Wall-clock time, summed over all attempts. Earlier attempts count up to their last checkpoint."""
+        return self._clock.elapsed_seconds
+
+    def begin(self, *, update: int = 0, targets: int = 0) -> None:
+        """Truncate the journal to the restored checkpoint. Call once, after the checkpoint (if any) is loaded.
+
+        Args:
+            update: The update count at which training resumes, for the displays.
+            targets: The token count at which training resumes, for the displays.
+        Raises:
+            CheckpointError: The journal has fewer records than the checkpoint expects.
+        """
+        self._journal.rewind(self._rows)
+        self._on_best(self.best)
+        if not self._phases:
+            self._memory.resume()
+        self._has_begun = True
+        for display in self._displays:
+            display.advance(update, targets)
+
+    def read_records(self) -> str:
+        """Return the text of the journal."""
+        return self._journal.path.read_bytes().decode()
+
+    def replace_records(self, text: str) -> None:
+        """Replace the journal with another run's `read_records`, and sync it to disk. Call before `begin`."""
+        self._journal.rewind(0)
+        for line in text.encode().splitlines():
+            self._journal.write(from_line(line))
+        self._journal.sync()
+
+    def backfill(self) -> None:
+        """Send earlier records to the external sinks. Call after all record files are truncated to the checkpoint."""
+        for sink in self._external_sinks:
+            sink.backfill()
+
+    def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
+        """Add a finished update to the window, and write a training record if one is due."""
+        num_targets = outcome.num_targets or update.targets
+        self._num_padding += update.targets - num_targets
+        self._window.add(outcome, targets=num_targets)
+        self.communication.add(outcome.communication)
+        for display in self._displays:
+            display.advance(progress.update, update.end_targets)
+        if self._is_record_due(progress):
+            self.log_record(self._build_train_record(progress, update, outcome, lr))
+            self._window = Window()
+        for worker, reason in outcome.diverged.items():
+            self._log_worker_divergence(worker, reason, progress, update)
+
+    def count_unpadded(self, targets: int) -> dict[str, int]:
+        """Return the field `unpadded_targets` for the run's current `targets`; empty if there was no padding."""
+        return {"unpadded_targets": targets - self._num_padding} if self._num_padding else {}
+
+    def _is_record_due(self, progress: Progress) -> bool:
+        return progress.update % self._log_every == 0 or progress.update == self._num_updates
+
+    def read_clock(self, progress: Progress) -> tuple[float, float] | None:
+        """Return the training and elapsed seconds for an update that will be logged later, if it needs a record."""
+        if not self._is_record_due(progress):
+            return None
+        self._synchronize()
+        return self._clock.training_seconds, self._clock.elapsed_seconds
+
+    def _log_worker_divergence(self, worker: int, reason: str, progress: Progress, update: Update) -> None:
+        position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
+        self.log_record({"kind": "diverged", "worker": worker, **position})
+        self.message(f"warning: worker {worker} diverged and is frozen; the other workers continue: {reason}")
+
+    def _build_train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
+        window_totals = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
+        training_seconds, elapsed_seconds = outcome.seconds or (self.training_seconds, self.elapsed_seconds)
+        record = {
+            "kind": "train",
+            "update": progress.update,
+            "epoch": update.epoch,
+            "targets": update.end_targets,
+            **self.count_unpadded(update.end_targets),
+            "loss": window_totals.loss,
+            "lr": lr,
+            "grad_norm": window_totals.grad_norm,
+            "clipped_updates": window_totals.clipped,
+            "window_updates": self._window.updates,
+            "targets_per_second": _compute_throughput(
+                self._window.targets, training_seconds - self._last_training_seconds
+            ),
+            "elapsed_targets_per_second": _compute_throughput(
+                self._window.targets, elapsed_seconds - self._last_elapsed_seconds
+            ),
+            "training_seconds": training_seconds,
+            "elapsed_seconds": elapsed_seconds,
+            "peak_memory_bytes": self._memory.peak_bytes,
+            **self.communication.fetch_fields(),
+            **outcome.details(),
+            **build_worker_fields("loss", enumerate(window_totals.worker_losses)),
+            **build_worker_fields("grad_norm", enumerate(window_totals.worker_grad_norms)),
+        }
+        self._last_training_seconds, self._last_elapsed_seconds = training_seconds, elapsed_seconds
+        return record
+
+    def log_record(self, record: Record) -> None:
+        """Log a record of any kind, and track the lowest loss on the validation subset."""
+        if not self._has_begun:
+            raise RuntimeError("log_record() called before begin(): the journal has not been truncated yet")
+        self._before_write()
+        check_record(record)
+        if record["kind"] in VALIDATION_KINDS:
+            record = {**record, **self.communication.get_volume()}
+        for sink in (*self._sinks, *self._displays):
+            sink.write(record)
+        self._rows = self._journal.rows
+        if record["kind"] == "validation" and record["scope"] == "subset" and self._best.update(record):
+            self._on_best(self.best)
+
+    def log_external(self, record: Record) -> None:
+        """Send a record only to W&B and TensorBoard. Use it for records that are stored outside the journal."""
+        for sink in self._sinks[1:]:
+            sink.write(record)
+
+    def message(self, text: str) -> None:
+        """Show a message on the displays without writing a record. Start a warning with "warning: "."""
+        for display in self._displays:
+            display.message(text)
+
+    @contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        """Exclude the enclosed code from training time and peak memory. A nested phase changes only the display.
+
+        Args:
+            name: startup, evaluation, saving or `sinks.FINAL_EVALUATION_PHASE`.
+        """
+        if not self._phases:
+            self._synchronize()
+            self._clock.pause()
+            self._memory.pause()
+        self._enter(name)
+        try:
+            yield
+        finally:
+            self._leave()
+            if not self._phases:
+                self._synchronize()
+                self._memory.resume()
+                self._clock.resume()
+
+    def _enter(self, name: str) -> None:
+        self._phases.append(name)
+        for display in self._displays:
+            display.phase(name)
+
+    def _leave(self) -> None:
+        self._phases.pop()
+        for display in self._displays:
+            display.phase(self._phases[-1] if self._phases else TRAINING_PHASE)
+
+    def close(self, exit_code: int = 0) -> None:
+        """Close all sinks and displays. Idempotent. Displays close last, because a closing sink may show a message."""
+        for sink in (*self._sinks, *self._displays):
+            sink.close(exit_code)
+        self._displays, self._sinks = [], []
+
+    def state_dict(self) -> dict[str, Any]:
+        """Sync the journal to disk, and return the state that later records depend on."""
+        self._journal.sync()
+        return {
+            "rows": self._rows,
+            "window": self._window.state_dict(),
+            "clock": self._clock.state_dict(),
+            "last_training_seconds": self._last_training_seconds,
+            "last_elapsed_seconds": self._last_elapsed_seconds,
+            "best": self._best.state_dict(),
+            "communication": self.communication.state_dict(),
+            **({"padding": self._num_padding} if self._num_padding else {}),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the output of `state_dict`. Call before `begin`."""
+        self._rows = state["rows"]
+        self._window.load_state_dict(state["window"])
+        self._num_padding = state.get("padding", 0)
+        self._clock.load_state_dict(state["clock"])
+        self._last_training_seconds = state["last_training_seconds"]
+        self._last_elapsed_seconds = state["last_elapsed_seconds"]
+        self._best.load_state_dict(state["best"])
+        self.communication.load_state_dict(state.get("communication"))
+
+    def continue_window(self, state: dict[str, Any]) -> None:
+        """Take only the unfinished window, the padding count and the bytes sent from a `state_dict`, for a branch."""
+        self.communication.load_state_dict(state.get("communication"), with_time=False)
+        self._window.load_state_dict(state["window"])
+        self._num_padding = state.get("padding", 0)
+        self._last_training_seconds = state["last_training_seconds"] - state["clock"]["training_seconds"]
+        self._last_elapsed_seconds = state["last_elapsed_seconds"] - state["clock"]["elapsed_seconds"]
+
+
+def _compute_throughput(num_tokens: int, seconds: float) -> float | None:
+    return num_tokens / seconds if seconds > 0 else None

@@ -1,0 +1,102 @@
+"""Share one console display among several runs of a sweep that train together in one process (a pack).
+
+Each of these runs is called a lane. The lanes' metric records are merged, and their messages are labelled.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Any
+
+from llama_c4.storage.metrics.records import Record, perplexity
+from llama_c4.storage.metrics.sinks import Display
+
+
+class PackDisplay:
+    """Gives each lane a display and shows their merged records.
+
+    A record is shown once all active lanes have written it. The merged record has the mean of the lanes' finite losses,
+    the perplexity of that mean, and the largest gradient norm. Other fields come from the first lane.
+    """
+
+    def __init__(self, display: Display, labels: Sequence[str]) -> None:
+        self._display = display
+        self._open_lanes = {label: LaneDisplay(self, label) for label in labels}
+        self._pending_records: dict[tuple[object, ...], dict[str, Record]] = {}
+
+    def lane(self, label: str) -> LaneDisplay:
+        """Return the display of one lane."""
+        return self._open_lanes[label]
+
+    def write(self, label: str, record: Record) -> None:
+        """Add a lane's record, and show the merged record once every open lane has written it."""
+        key = (record["kind"], record.get("scope"), record.get("update"))
+        self._pending_records.setdefault(key, {})[label] = record
+        self._show_complete()
+
+    def message(self, label: str, text: str) -> None:
+        """Show a lane's message, prefixed with its label."""
+        self._display.message(f"[{label}] {text}")
+
+    def advance(self, label: str, update: int, num_tokens: int) -> None:
+        """Forward the progress of the first open lane only, because all lanes advance together."""
+        if self._is_first(label):
+            self._display.advance(update, num_tokens)
+
+    def phase(self, label: str, name: str) -> None:
+        """Forward the phase of the first open lane."""
+        if self._is_first(label):
+            self._display.phase(name)
+
+    def close(self, label: str, exit_code: int) -> None:
+        """Close a lane. Closing the last lane closes the shared display."""
+        if self._open_lanes.pop(label, None) is not None:
+            self._show_complete()
+            if not self._open_lanes:
+                self._display.close(exit_code)
+
+    def _is_first(self, label: str) -> bool:
+        return label == next(iter(self._open_lanes), None)
+
+    def _show_complete(self) -> None:
+        for key, records in list(self._pending_records.items()):
+            if self._open_lanes.keys() <= records.keys():
+                del self._pending_records[key]
+                self._display.write(_merge_records(list(records.values())))
+
+
+def _merge_records(records: Sequence[Record]) -> dict[str, Any]:
+    merged = dict(records[0])
+    for name in ("loss", "bits_per_byte"):
+        values = [record[name] for record in records if record.get(name) is not None]
+        if values:
+            merged[name] = statistics.fmean([x for x in values if math.isfinite(x)] or values)
+    if "perplexity" in merged:
+        merged["perplexity"] = perplexity(merged["loss"])
+    if "grad_norm" in merged:
+        merged["grad_norm"] = max(record["grad_norm"] for record in records)
+    return merged
+
+
+class LaneDisplay:
+    """The display of one lane; implements `Display`."""
+
+    def __init__(self, pack: PackDisplay, label: str) -> None:
+        self._pack, self._label = pack, label
+
+    def write(self, record: Record) -> None:
+        self._pack.write(self._label, record)
+
+    def message(self, text: str) -> None:
+        self._pack.message(self._label, text)
+
+    def advance(self, update: int, num_tokens: int) -> None:
+        self._pack.advance(self._label, update, num_tokens)
+
+    def phase(self, name: str) -> None:
+        self._pack.phase(self._label, name)
+
+    def close(self, exit_code: int) -> None:
+        self._pack.close(self._label, exit_code)

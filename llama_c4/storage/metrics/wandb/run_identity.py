@@ -1,0 +1,188 @@
+"""Choose the W&B run that a run folder logs to, and store the choice in wandb.json.
+
+Explicit settings take precedence over WANDB_* variables, which take precedence over the values stored in wandb.json and
+the defaults. There are two exceptions, both for the entity, project and id:
+
+* WANDB_* variables cannot change them for a resumed run.
+* Under a W&B sweep agent, the agent's values override both the settings and the stored values.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.dotted_keys import flatten_keys, set_dotted
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.schema import WandbConfig
+from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.storage.metrics.wandb.environment import read_mode, read_sweep_parameters, read_tags, read_variable
+
+DEFAULT_PROJECT = "llama-c4"
+WANDB_FILE = "wandb.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class WandbRun:
+    """The resolved settings of a W&B run, named as in `wandb.init`.
+
+    Attributes:
+        mode: `online`, `offline`, or `enabled`, which means W&B's default (online, unless `wandb offline` was run).
+        name: Display name; None uses the run folder's name.
+        parameters: The hyperparameters assigned by the W&B sweep agent.
+    """
+
+    id: str
+    mode: str
+    project: str = DEFAULT_PROJECT
+    entity: str | None = None
+    group: str | None = None
+    tags: tuple[str, ...] = ()
+    name: str | None = None
+    notes: str | None = None
+    job_type: str | None = None
+    sweep_id: str | None = None
+    parameters: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def address(self) -> tuple[str | None, str, str]:
+        """Return the entity, project and id, which identify the run on the server."""
+        return self.entity, self.project, self.id
+
+
+def resolve_mode(settings: WandbConfig, stored: WandbRun | None = None) -> str:
+    """Return the W&B mode: off, online, offline or enabled (see `WandbRun.mode`)."""
+    if settings.mode not in ("auto", "enabled"):
+        return settings.mode
+    if mode := read_mode():
+        return mode
+    if read_variable("sweep_id"):
+        return "online"
+    if stored is not None:
+        return stored.mode
+    return "off" if settings.mode == "auto" else "enabled"
+
+
+def apply_settings(run: WandbRun, settings: WandbConfig) -> WandbRun:
+    """Override a run's fields with the explicit settings and, where those are unset, with the environment."""
+    return replace(
+        run,
+        project=settings.project or read_variable("project") or run.project,
+        entity=settings.entity or read_variable("entity") or run.entity,
+        group=settings.group or read_variable("group") or run.group,
+        tags=settings.tags or read_tags() or run.tags,
+        name=read_variable("name") or run.name,
+        notes=read_variable("notes") or run.notes,
+        job_type=read_variable("job_type") or run.job_type,
+    )
+
+
+def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone: bool) -> WandbRun | None:
+    """Choose the W&B run to log to when a run starts or resumes, or return None if W&B is off. Writes nothing.
+
+    Args:
+        settings: The `logging.wandb` config.
+        run_dir: The run folder.
+        run_id: The id of the run folder, which is the default W&B id.
+        standalone: Whether this is the only run that the command starts. If not, WANDB_RUN_ID is used only as a prefix
+            of the id.
+    Raises:
+        ConfigError: A variable is invalid.
+        CheckpointError: wandb.json is corrupt.
+    """
+    stored = None if settings.mode == "off" else load_run(run_dir, run_id=run_id)
+    if (mode := resolve_mode(settings, stored)) == "off":
+        return None
+    run = apply_settings(replace(stored, mode=mode) if stored else WandbRun(id=run_id, mode=mode), settings)
+    requested_id = read_variable("id")
+    can_use_requested_id = standalone and not (requested_id and _is_taken(requested_id, run_dir))
+    if can_use_requested_id and (sweep_id := read_variable("sweep_id")):
+        return replace(
+            run,
+            id=requested_id or run.id,
+            project=read_variable("project") or run.project,
+            entity=read_variable("entity") or run.entity,
+            sweep_id=sweep_id,
+            parameters=read_sweep_parameters(),
+        )
+    if stored is None:
+        return (
+            replace(run, id=requested_id if can_use_requested_id else f"{requested_id}-{run_id}")
+            if requested_id
+            else run
+        )
+    if stored.sweep_id:
+        return replace(run, project=stored.project, entity=stored.entity)
+    return replace(run, project=settings.project or stored.project, entity=settings.entity or stored.entity)
+
+
+def _is_taken(wandb_id: str, run_dir: Path) -> bool:
+    """Check whether a sibling folder logs to this id, as happens in a shell or Python loop over runs."""
+    run_dir = run_dir.resolve()
+    for path in run_dir.parent.glob(f"*/{WANDB_FILE}"):
+        with suppress(CheckpointError):  # reported when that run resumes
+            if path.parent != run_dir and (other := read_run(path.parent)) and other.id == wandb_id:
+                return True
+    return False
+
+
+def read_run(run_dir: Path) -> WandbRun | None:
+    """Read wandb.json, or return None if it does not exist. Raises CheckpointError if it is corrupt."""
+    if not (path := run_dir / WANDB_FILE).exists():
+        return None
+    try:
+        return TypeAdapter(WandbRun).validate_python(read_json(path))
+    except ValidationError as error:
+        raise CheckpointError(
+            f"{path}: expected the id, mode and project of a W&B run. Restore the file, or delete it."
+        ) from error
+
+
+def load_run(run_dir: Path, *, run_id: str) -> WandbRun | None:
+    """Return the W&B run that this folder logged to before, or None.
+
+    Older llama_c4 versions wrote no wandb.json. For their folders, the run is reconstructed from the saved config.
+    """
+    if (stored := read_run(run_dir)) or not any(run_dir.glob(f"wandb/*run-*-{run_id}")):
+        return stored
+    saved = load_config(run_dir).logging.wandb
+    if saved.mode not in ("online", "offline"):
+        return None
+    entity = saved.entity or read_variable("entity")  # older llama_c4 versions let W&B read WANDB_ENTITY
+    return WandbRun(id=run_id, mode=saved.mode, project=saved.project or DEFAULT_PROJECT, entity=entity)
+
+
+def save_run(run_dir: Path, run: WandbRun) -> None:
+    """Write wandb.json. Raises TrainingError if it cannot be written."""
+    write_json(run_dir / WANDB_FILE, asdict(run))
+
+
+def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Build the arguments of `process.start_run`.
+
+    Sweep parameters are logged under their own names, because the W&B sweep controller reads them from the logged
+    config. A Hydra group choice such as model=20m would overwrite the `model` section, so that section is logged as
+    `model_config`.
+    """
+    arguments, logged_config = asdict(run), copy.deepcopy(dict(config))
+    for key, value in arguments.pop("parameters").items():
+        if key in config and isinstance(value, dict):
+            for nested_key, nested_value in flatten_keys(value).items():
+                set_dotted(logged_config[key], nested_key, nested_value)
+            continue
+        if key in config:
+            logged_config[f"{key}_config"] = logged_config[key]
+        logged_config[key] = value
+    return arguments | {
+        "mode": None if run.mode == "enabled" else run.mode,
+        "name": run.name or run_dir.resolve().name,
+        "dir": str(Path(read_variable("dir") or run_dir).expanduser().resolve()),
+        "config": logged_config,
+    }

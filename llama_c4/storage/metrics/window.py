@@ -1,0 +1,125 @@
+"""Accumulate the measurements of each update (optimizer step) over a logging window: the updates between two log
+records.
+
+The sums stay on the device until a record is due. In decentralized training, each measurement has one value
+for each of the N workers (model replicas).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from llama_c4.runtime.distributed.communication import Communication
+from llama_c4.storage.metrics.records import Record
+
+
+@dataclass(frozen=True, eq=False)
+class StepOutcome:
+    """The measurements of one update. Tensors stay on the device."""
+
+    loss: Tensor
+    """Mean loss per token, before the optimizer step; float64 [] or [N]."""
+    grad_norm: Tensor
+    """Norm of the whole update's mean gradient before clipping; float64 [] or [N]."""
+    clipped: Tensor
+    """Whether the gradient was scaled down; bool [] or [N]."""
+    check: Callable[[], None] = lambda: None
+    """Raises DivergedError if this update or an earlier unchecked update was not finite. Call before reporting."""
+    details: Callable[[], Record] = dict
+    """Computes additional fields of a training record. Must be called before the next update."""
+    diverged: Mapping[int, str] = field(default_factory=dict)
+    """Maps each worker that diverged in this update, and is now frozen, to the reason."""
+    communication: Communication | None = None
+    """Bytes sent and time spent waiting; None if the run has neither workers that mix nor several ranks."""
+    seconds: tuple[float, float] | None = None
+    """Training and elapsed time at the end of the update, if it is logged later; see `RunLogger.read_clock`."""
+    num_targets: int | None = None
+    """Targets of the update without padding, over all ranks; None if the engine does not report them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class WindowStats:
+    """The statistics of a window, copied to the host.
+
+    Attributes:
+        loss: Mean over the window's tokens. With workers, the mean of their finite losses.
+        grad_norm: Gradient norm of the last update. With workers, the largest finite norm.
+        clipped: Number of clipped updates, summed over workers.
+        worker_losses: One loss per worker, NaN for a frozen worker; empty for a single model.
+        worker_grad_norms: One gradient norm per worker, with the same conventions.
+    """
+
+    loss: float
+    grad_norm: float
+    clipped: int
+    worker_losses: tuple[float, ...]
+    worker_grad_norms: tuple[float, ...]
+
+
+class Window:
+    """Accumulates the token-weighted loss and the number of clipped updates since the last record.
+
+    Attributes:
+        updates: Updates in the window.
+        targets: Number of tokens in these updates.
+    """
+
+    def __init__(self) -> None:
+        self.updates = 0
+        self.targets = 0
+        self._loss_sum = torch.zeros((), dtype=torch.float64)
+        self._clipped = torch.zeros((), dtype=torch.int64)
+
+    def add(self, outcome: StepOutcome, *, targets: int) -> None:
+        """Add an update of `targets` tokens, without host synchronization."""
+        loss, clipped = outcome.loss.detach().double() * targets, outcome.clipped.sum()
+        # The first update replaces the initial zeros, because copying them to the device would synchronize.
+        self._loss_sum = self._loss_sum.to(loss.device) + loss if self.updates else loss
+        self._clipped = self._clipped.to(loss.device) + clipped if self.updates else clipped
+        self.updates += 1
+        self.targets += targets
+
+    def fetch(self, outcome: StepOutcome) -> WindowStats:
+        """Copy the sums, and the gradient norm of the latest update (`outcome`), to the host in a single transfer.
+
+        Raises:
+            DivergedError: An update in the window had a non-finite loss or gradient.
+        """
+        outcome.check()
+        norms = outcome.grad_norm.detach().double()
+        host_values = torch.cat((self._loss_sum.view(-1), norms.view(-1), self._clipped.double().view(1))).tolist()
+        num_workers = norms.numel()
+        losses, grad_norms = [value / self.targets for value in host_values[:num_workers]], host_values[num_workers:-1]
+        has_worker_axis = norms.dim() == 1
+        return WindowStats(
+            loss=_average_finite(losses),
+            grad_norm=max(filter(math.isfinite, grad_norms), default=grad_norms[0]),
+            clipped=int(host_values[-1]),
+            worker_losses=tuple(losses) if has_worker_axis else (),
+            worker_grad_norms=tuple(grad_norms) if has_worker_axis else (),
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the sums, for a checkpoint."""
+        return {
+            "updates": self.updates,
+            "targets": self.targets,
+            "loss_sum": self._loss_sum,
+            "clipped": self._clipped,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the output of `state_dict`."""
+        self.updates, self.targets = state["updates"], state["targets"]
+        self._loss_sum, self._clipped = state["loss_sum"], state["clipped"]
+
+
+def _average_finite(losses: list[float]) -> float:
+    finite = [loss for loss in losses if math.isfinite(loss)]
+    return math.fsum(finite) / len(finite) if finite else losses[0]

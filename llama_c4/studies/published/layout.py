@@ -1,0 +1,119 @@
+"""Copy a run into our layout for publishing runs as datasets, which follows shawnghu/nanogpt-fullbatch.
+
+    config.json, config.yaml, metrics.jsonl, result.json, origin.json, conventions.json
+    tokenizer.json, tokenizer_info.json
+    dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz
+    dynamics/probe_set_DIGEST.safetensors    a fixed sample of sequences on which training dynamics are measured
+    micro_batches/step_000122.npz            loss and token count of every micro-batch
+    gradients/step_000122.safetensors        gradient at the weights before the step
+    updates/step_000122.safetensors          weights after the step minus weights before it
+    token_losses/step_000122.npy             losses at the weights before the step
+    checkpoints/step_000123/                 weights after 123 steps, and a resumable checkpoint
+    posthoc_curvature/step_000123/           analyses of that checkpoint
+
+The published layout counts steps from 0, whereas llama_c4 counts updates (optimizer steps) from 1, so update 123 is
+step 122. That update produces checkpoint 123, at which the gradient of step 123 is taken.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+from pathlib import Path
+from typing import BinaryIO
+
+from safetensors.torch import save
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.user_code.record import read_code_files
+from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
+from llama_c4.storage.checkpoint.origin import ORIGIN_FILE
+from llama_c4.storage.checkpoint.paths import (
+    ANALYSIS_FOLDER,
+    CHECKSUMS_FILE,
+    PROBE_SET_PATTERN,
+    PUBLISHED_ANALYSES,
+    SCALARS_FILE,
+    STEP_FOLDERS,
+    UNITS_FILE,
+    WEIGHTS_FILE,
+    list_checkpoints,
+)
+from llama_c4.storage.checkpoint.weights import StoredWeights, load_weights
+
+RECORD_FILES = (Path("metrics.jsonl"), SCALARS_FILE)
+PLAIN_FILES = (Path("config.yaml"), Path("result.json"), Path(ORIGIN_FILE), Path(CONVENTIONS_FILE), UNITS_FILE)
+
+_STEP_FILE = re.compile(r"update_(\d+)(\.\w+)")
+_ANALYSIS_FOLDER_NAME = re.compile(r"update_(\d+)")
+
+
+def copy_run(run_dir: Path, folder: Path) -> None:
+    """Copy a run's files into a new folder in the published layout, changing only their names.
+
+    Raises:
+        OSError: A file cannot be read or written.
+    """
+    folder.mkdir(parents=True)
+    # Copy checkpoints first: if the run is still training, the copied records then cover every copied checkpoint.
+    _copy_checkpoints(run_dir, folder / "checkpoints")
+    probe_sets = (path.relative_to(run_dir) for path in sorted((run_dir / SCALARS_FILE.parent).glob(PROBE_SET_PATTERN)))
+    for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, *probe_sets)):
+        (folder / file).parent.mkdir(exist_ok=True)
+        shutil.copyfile(run_dir / file, folder / file)
+    for file in filter(lambda name: (run_dir / name).is_file(), RECORD_FILES):
+        (folder / file).parent.mkdir(exist_ok=True)
+        complete_lines, _, _ = (run_dir / file).read_bytes().rpartition(b"\n")  # drop a truncated last line
+        (folder / file).write_bytes(complete_lines + b"\n" if complete_lines else b"")
+    for name_in_run, content in read_code_files(run_dir).items():
+        (folder / name_in_run).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name_in_run).write_bytes(content)
+    for subfolder in STEP_FOLDERS:
+        for path in sorted((run_dir / subfolder).glob("update_*")):
+            if name := _STEP_FILE.fullmatch(path.name):
+                (folder / subfolder).mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(path, folder / subfolder / f"step_{int(name[1]) - 1:06d}{name[2]}")
+    for path in sorted((run_dir / ANALYSIS_FOLDER).glob("update_*")):
+        if (name := _ANALYSIS_FOLDER_NAME.fullmatch(path.name)) and any(path.glob("*.json")):
+            # Skip partial results (*.parts): they contain host names and may still be in use.
+            subfolder = folder / PUBLISHED_ANALYSES / f"step_{int(name[1]):06d}"
+            shutil.copytree(path, subfolder, ignore=shutil.ignore_patterns("*.parts"))
+
+
+def _copy_checkpoints(run_dir: Path, folder: Path) -> None:
+    """Copy each checkpoint, and write its weights as safetensors."""
+    for file in list_checkpoints(run_dir):
+        try:
+            with file.open("rb") as source:
+                _copy_checkpoint(load_weights(file), source, folder)
+        except (FileNotFoundError, CheckpointError):
+            if file.exists():
+                raise
+            # The run is still training and has replaced this checkpoint with a newer one.
+
+
+def _copy_checkpoint(stored: StoredWeights, source: BinaryIO, folder: Path) -> None:
+    step_dir = folder / f"step_{stored.position.update:06d}"
+    if step_dir.exists():
+        return
+    (step_dir / "resume_state").mkdir(parents=True)
+    weights = {name: tensor.contiguous().clone() for name, tensor in stored.weights.items()}  # unties shared weights
+    (step_dir / WEIGHTS_FILE).write_bytes(save(weights, metadata={"format": "pt"}))
+    with (step_dir / "resume_state" / "state.pt").open("wb") as copy:
+        shutil.copyfileobj(source, copy)
+
+
+def write_checksums(folder: Path) -> int:
+    """Write SHA256SUMS for all files of a folder, in the format of `sha256sum`, and return the number of files."""
+    files = sorted(path for path in folder.rglob("*") if path.is_file() and path.name != CHECKSUMS_FILE)
+    (folder / CHECKSUMS_FILE).write_text(
+        "".join(format_checksum_line(path, folder) for path in files), encoding="utf-8"
+    )
+    return len(files)
+
+
+def format_checksum_line(path: Path, root: Path) -> str:
+    """Compute a file's line in the SHA256SUMS of the folder `root`."""
+    with path.open("rb") as file:
+        return f"{hashlib.file_digest(file, 'sha256').hexdigest()}  {path.relative_to(root).as_posix()}\n"

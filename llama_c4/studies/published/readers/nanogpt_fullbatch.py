@@ -1,0 +1,144 @@
+"""Read runs of github.com/shawnghu/nanogpt-fullbatch.
+
+The format is the one written by its `train_fb.py` at commit b8f6854 and exported with commit 8189a36. Steps count from
+0. In the row of step t in metrics.jsonl:
+
+    train_loss              is measured at the weights after t updates
+    val_loss, train_eval    are measured after t + 1 updates; step -1 has the initial values
+    tokens                  is the size of this step, not a running total
+    lr_mul                  multiplies the configured learning rates
+    elapsed                 restarts at every `start` or `resume` event
+
+Rows with an `event` are not measurements, although some have a `step`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.storage.metrics.records import perplexity
+from llama_c4.studies.published.readers.files import Row, RunFiles
+from llama_c4.studies.published.readers.foreign_run import (
+    UNKNOWN_STATE,
+    ForeignRun,
+    keep_latest,
+    make_record,
+    rename_settings,
+)
+from llama_c4.studies.published.readers.nanogpt_dynamics import read_dynamics
+
+_SETTING_KEYS = {"seed": "runtime.seed", "vocab_size": "model.vocab_size", "batch_tokens": "training.batch_tokens"}
+_METADATA_PATTERNS = (
+    *("out_dir", "*_glob", "*_every", "val_at_start", "canon_mask", "save_final", "compile", "train_eval_tokens"),
+    *("ckpt_*", "resume", "stop_after_steps", "partial_*", "halt_*", "dyn", "dyn_*"),
+)
+_ARCHITECTURE = {
+    "tied_embed": True,
+    "ngram": False,
+    "bos_id": 50256,
+    "attn_cap": 2560,
+    "ws_short": 5,
+    "ws_long": 11,
+    "yarn_short_chain": "1,3,5",
+    "yarn_long_chain": "3,7,11",
+}
+"""The values that `model=speedrun` assumes. Other values change the forward pass, even if the weights load."""
+_EVALUATION_KINDS = {"val_loss": "validation", "train_eval": "training_sample"}
+_ATTEMPT_EVENTS = ("start", "resume")
+
+
+def matches(files: RunFiles) -> bool:
+    """Recognize the format by its configuration or, in a partial download, by its metrics."""
+    signatures = ({"anvil_lr", "micro_tokens", "minibatch_source"}, {"train_loss", "t_grad", "lr_mul"})
+    return any(keys <= row.values.keys() for row in (files.config, *files.metrics) for keys in signatures)
+
+
+def check_architecture(files: RunFiles) -> None:
+    """Raise CheckpointError if the run's weights would give different outputs in `model=speedrun`."""
+    for key, expected in _ARCHITECTURE.items():
+        if (value := files.config.values.get(key, expected)) != expected:
+            raise CheckpointError(
+                f"{files.config.source}: {key}={value}: weights can be loaded only with {key}={expected}, as in "
+                "model=speedrun. `llama-c4 report` still shows the run's metrics."
+            )
+
+
+def read(files: RunFiles) -> ForeignRun:
+    """Translate a run. The reported learning rate is the weight matrices' rate, `anvil_lr` · `lr_mul`."""
+    config, rows = files.config, files.metrics
+    empty = Row({}, "", files.errors)
+    start_row = next((row for row in reversed(rows) if row.values.get("event") in _ATTEMPT_EVENTS), empty)
+    last_row = rows[-1] if rows else empty
+    batch_tokens = next(filter(None, (row.get_integer("tokens") for row in rows)), None)
+    steps = config.get_integer("steps") or start_row.get_integer("steps")
+    base_lr, peak_ratio = config.get_number("anvil_lr"), config.get_number("lr_mul")
+
+    state = "interrupted" if last_row.values.get("event") == "stopping" else UNKNOWN_STATE
+    if last_row.values.get("event") == "end":
+        state = "halted" if last_row.values.get("halted") else "finished"
+    records = keep_latest(_read_records(rows, batch_tokens, base_lr))
+    if state == "finished":
+        # Every evaluation covers the whole validation set, so the last one is also the final validation.
+        final = {"kind": "final_validation", "num_targets": config.get_integer("val_tokens")}
+        records += [record | final for record in records if (record["kind"], record["update"]) == ("validation", steps)]
+    training = [record for record in records if record["kind"] == "train"]
+    if training and (peak_gib := last_row.get_number("peak_mem_gb")) is not None:
+        training[-1]["peak_memory_bytes"] = peak_gib * 2**30
+    return ForeignRun(
+        settings=_read_settings(files, batch_tokens),
+        records=records,
+        state=state,
+        message="written by nanogpt-fullbatch",
+        lr=None if base_lr is None or peak_ratio is None else float(f"{base_lr * peak_ratio:.12g}"),
+        total_targets=steps * batch_tokens if steps and batch_tokens else None,
+        dynamics=read_dynamics(files, batch_tokens),
+        environment={
+            key: str(start_row.values[key])
+            for key in ("torch", "world", "dataset_tokens", "dataset_checksum")
+            if start_row.values.get(key) is not None
+        },
+    )
+
+
+def _read_settings(files: RunFiles, batch_tokens: int | None) -> dict[str, Any]:
+    config = dict(files.config.values)
+    if not config:
+        return {}
+    if config.get("mode") == "full":  # nanogpt-fullbatch ignores both settings in this mode
+        config |= {"batch_tokens": batch_tokens, "minibatch_source": "fixed"}
+    unused = ("dataset_tokens",) if config.get("minibatch_source") == "stream" else ()
+    settings = rename_settings(config, _SETTING_KEYS, metadata_patterns=(*_METADATA_PATTERNS, *unused))
+    # Identify the corpus by the name of the validation files' folder, since the full path differs between machines.
+    corpus = str(config.get("val_glob", "")).rpartition("/")[0].rpartition("/")[2]
+    return settings | {"data.name": corpus or "unknown"}
+
+
+def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | None) -> Iterator[dict[str, Any]]:
+    elapsed = earlier_attempts_seconds = training_seconds = 0.0
+    timed_steps, resumed_step = 0, None
+    for row in rows:
+        event, step = row.values.get("event"), row.get_integer("step")
+        if event in _ATTEMPT_EVENTS:
+            earlier_attempts_seconds = elapsed
+        if event == "partial_resume":
+            resumed_step = step
+        if event is not None or step is None:
+            continue
+        fields = row.numbers({"train_loss": "loss", "norm/grad": "grad_norm"})
+        if base_lr is not None and (ratio := row.get_number("lr_mul")) is not None:
+            fields["lr"] = base_lr * ratio
+        if (attempt_seconds := row.get_number("elapsed")) is not None:
+            fields["elapsed_seconds"] = elapsed = earlier_attempts_seconds + attempt_seconds
+        if seconds := (row.get_number("t_grad") or 0) + (row.get_number("t_opt") or 0):
+            # A step that resumed midway was timed only in part, which would overstate its throughput.
+            if batch_tokens and step != resumed_step:
+                fields["targets_per_second"] = batch_tokens / seconds
+            # With log_every > 1, a logged step's duration is also used for the unlogged steps before it.
+            training_seconds += seconds * (step + 1 - timed_steps)
+            fields["training_seconds"], timed_steps = training_seconds, step + 1
+        if "loss" in fields:
+            yield make_record("train", step + 1, batch_tokens) | fields
+        for kind, loss in row.numbers(_EVALUATION_KINDS).items():
+            yield make_record(kind, step + 1, batch_tokens) | {"loss": loss, "perplexity": perplexity(loss)}

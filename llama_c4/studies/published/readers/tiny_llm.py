@@ -1,0 +1,101 @@
+"""Read runs of github.com/WangZesen/tiny-llm, as written by its `train.py` at commit abeb722.
+
+In metrics.jsonl, `event` says whether `loss` is a training or a validation loss, `step` counts finished optimizer
+steps, and `tokens` is cumulative. `training_seconds` covers only the time since the previous training row. A resumed
+run appends to the file, so steps can repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from llama_c4.storage.checkpoint.paths import STATUS_FILE
+from llama_c4.storage.metrics.records import build_worker_fields
+from llama_c4.studies.published.readers.files import ENVIRONMENT_FILE, RESULT_FILE, Row, RunFiles
+from llama_c4.studies.published.readers.foreign_run import UNKNOWN_STATE, ForeignRun, keep_latest, rename_settings
+
+RESOLVED_FILE = "resolved.yaml"
+
+_EVENTS = ("train", "validation", "final_validation")
+_FIELD_NAMES = {
+    **{key: key for key in ("loss", "perplexity", "lr", "grad_norm", "mixing_gamma")},
+    **{key: key for key in ("seconds", "training_seconds", "peak_memory_bytes")},
+    "tokens_per_second": "targets_per_second",
+    "elapsed_tokens_per_second": "elapsed_targets_per_second",
+}
+_COUNTER_NAMES = {"step": "update", "epoch": "epoch", "tokens": "targets", "evaluation_tokens": "num_targets"}
+_SETTING_KEYS = {
+    **{f"optimizer.{key}": f"optim.{key}" for key in ("lr", "beta1", "beta2", "eps", "weight_decay", "grad_clip")},
+    "data.dataset": "data.name",
+    "decentralized.num_models": "topology.num_workers",
+}
+_METADATA_PATTERNS = (
+    *("runtime.output_dir", "runtime.cpu_threads", "training.checkpoint_*", "training.save_*", "training.log_every"),
+    *("data.tokenize_batch_size", "data.prepare_train_tokens"),
+)
+
+
+def matches(files: RunFiles) -> bool:
+    """Recognize the format by its metrics or, if the run ended before logging any, by its configuration."""
+    keys = {"event", "step", "epoch", "tokens", "loss", "tokens_per_second"}
+    if any(keys <= row.values.keys() for row in files.metrics):
+        return True
+    return {"model.ffn_width", "training.batch_tokens"} <= files.read_yaml(RESOLVED_FILE).values.keys()
+
+
+def read(files: RunFiles) -> ForeignRun:
+    """Translate a run."""
+    config, environment = files.read_yaml(RESOLVED_FILE), files.read_json(ENVIRONMENT_FILE)
+    status = files.read_json(RESULT_FILE if (files.folder / RESULT_FILE).exists() else STATUS_FILE)
+    records = keep_latest(_read_records(files.metrics))
+    total_seconds = 0.0
+    for record in records:
+        if "training_seconds" in record:
+            record["training_seconds"] = total_seconds = total_seconds + record["training_seconds"]
+    final = next((record for record in records if record["kind"] == "final_validation"), {})
+    if not final and (loss := status.get_number("final_validation.loss")) is not None:
+        counters = {"update": "step", "targets": "tokens", "num_targets": "final_validation.tokens"}
+        final = {"kind": "final_validation", "loss": loss} | {
+            key: status.get_integer(counters[key]) for key in counters
+        }
+        records.append(final)
+
+    error = str(status.values.get("error", ""))
+    state = "finished" if final else UNKNOWN_STATE
+    if not final and status.values.get("status") in ("interrupted", "failed"):
+        # tiny-llm raises on a non-finite loss or gradient before it logs the value.
+        state = "diverged" if "nonfinite" in error.replace("-", "") else status.values["status"]
+    # tiny-llm's wall-clock time covers only the time since the last resume.
+    was_resumed = (files.folder / "environment-resume.json").exists()
+    return ForeignRun(
+        settings=rename_settings(config.values, _SETTING_KEYS, metadata_patterns=_METADATA_PATTERNS),
+        records=records,
+        state=state,
+        message="; ".join(filter(None, ("written by tiny-llm", error))),
+        total_targets=final.get("targets") or environment.get_integer("realized_tokens"),
+        totals={} if was_resumed else status.numbers({"seconds_this_session": "elapsed_seconds"}),
+        environment={
+            "parameters": environment.get_integer("parameters") or status.get_integer("parameters"),
+            "non_embedding_parameters": environment.get_integer("non_embedding_parameters"),
+        },
+    )
+
+
+def _read_records(rows: list[Row]) -> Iterator[dict[str, Any]]:
+    for row in rows:
+        counters = {
+            ours: value for theirs, ours in _COUNTER_NAMES.items() if (value := row.get_integer(theirs)) is not None
+        }
+        fields = row.numbers(_FIELD_NAMES)
+        if "loss" not in row.values:
+            continue
+        if row.values.get("event") not in _EVENTS or "update" not in counters or "loss" not in fields:
+            row.errors.append(f"{row.source}: expected a `step`, a `loss` and an `event` among {', '.join(_EVENTS)}")
+            continue
+        for theirs, ours in (("local_losses", "loss"), ("local_grad_norms", "grad_norm")):
+            if isinstance(values := row.values.get(theirs), list):
+                fields |= build_worker_fields(
+                    ours, ((i, v) for i, v in enumerate(values) if isinstance(v, (int, float)))
+                )
+        yield {"kind": row.values["event"], **counters, **fields}

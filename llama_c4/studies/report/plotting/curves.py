@@ -1,0 +1,177 @@
+"""Extract curves from run records, downsample them, and compute means and confidence bands across seeds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import reduce
+
+import numpy as np
+from numpy.typing import NDArray
+
+from llama_c4.storage.metrics.records import Record
+from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.stats.distributions import t_quantile
+from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN, PRIOR_DF
+
+Points = NDArray[np.float64]
+
+MAX_POINTS = 1000
+MIN_CI_DF = 4
+"""With fewer degrees of freedom, figures show the range across seeds, since a confidence interval is far wider."""
+
+
+@dataclass(frozen=True)
+class Curve:
+    """A metric as a function of the number of tokens consumed.
+
+    Attributes:
+        x: Tokens consumed, ascending, [n].
+        y: Values, [n]; may contain NaN and infinity.
+    """
+
+    x: Points
+    y: Points
+
+    def mask_undrawable(self, *, log: bool) -> Curve:
+        """Replace values that the axis cannot show with NaN: non-finite values, and values <= 0 on a log axis."""
+        is_visible = np.isfinite(self.y) & ((self.y > 0) | (not log))
+        return Curve(self.x, np.where(is_visible, self.y, np.nan))
+
+    def find_nonfinite_ranges(self) -> list[tuple[float, float]]:
+        """Return the first and last x of each range of non-finite values."""
+        return self._find_ranges(~np.isfinite(self.y))
+
+    def find_nonpositive_ranges(self) -> list[tuple[float, float]]:
+        """Return the first and last x of each range of finite values <= 0."""
+        return self._find_ranges(np.isfinite(self.y) & (self.y <= 0))
+
+    def _find_ranges(self, mask: NDArray[np.bool_]) -> list[tuple[float, float]]:
+        edges = np.flatnonzero(np.diff(np.concatenate(([False], mask, [False])).astype(np.int8)))
+        return [(float(self.x[first]), float(self.x[end - 1])) for first, end in edges.reshape(-1, 2)]
+
+    def downsample(self, max_points: int = MAX_POINTS) -> Curve:
+        """Reduce to about `max_points`, keeping each bucket's minimum, maximum and first NaN to preserve spikes."""
+        if len(self.x) <= max_points:
+            return self
+        buckets = np.array_split(np.arange(len(self.x)), max_points // 3)
+        indices = np.unique(np.concatenate([self._select_extremes(bucket) for bucket in buckets]))
+        return Curve(self.x[indices], self.y[indices])
+
+    def _select_extremes(self, bucket: NDArray[np.intp]) -> NDArray[np.intp]:
+        is_nan = np.isnan(self.y[bucket])
+        finite = bucket[~is_nan]
+        extremes = [finite[self.y[finite].argmin()], finite[self.y[finite].argmax()]] if len(finite) else []
+        return np.array([*extremes, *bucket[is_nan][:1]], dtype=np.intp)
+
+
+@dataclass(frozen=True)
+class Band:
+    """A pointwise band around the mean of several curves.
+
+    Attributes:
+        x: Tokens consumed, ascending, [n].
+        low: Lower edge, [n].
+        high: Upper edge, [n].
+        is_interval: Whether the band is a 95% confidence interval (CI) of the mean rather than the range of the curves.
+    """
+
+    x: Points
+    low: Points
+    high: Points
+    is_interval: bool = False
+
+    def downsample(self, max_points: int = MAX_POINTS) -> Band:
+        """Reduce to at most `max_points`, keeping the minimum of `low` and the maximum of `high` in each bucket."""
+        if len(self.x) <= max_points:
+            return self
+        starts = np.linspace(0, len(self.x), max_points, endpoint=False).astype(np.intp)
+        low, high = np.minimum.reduceat(self.low, starts), np.maximum.reduceat(self.high, starts)
+        return Band(self.x[starts], low, high, self.is_interval)
+
+
+def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
+    """Compute pointwise 95% CIs of the mean loss of each group of curves (runs that differ only in their seeds).
+
+    At each x, the variance is pooled over the groups within `NEAR_BEST_MARGIN` of the lowest mean. Each of these groups
+    uses the larger of the pooled variance and its sample variance, and gets no band where the pooled variance has fewer
+    than `MIN_CI_DF` degrees of freedom. All other groups use their sample variance.
+    """
+    replicated = [_align_curves(group) for group in groups if len(group) > 1]
+    x = np.unique(np.concatenate([x for x, _ in replicated])) if replicated else np.empty(0)
+    lowest_mean, pooled_squares, pooled_df = np.full(len(x), np.inf), np.zeros(len(x)), np.zeros(len(x))
+    for group_x, y in replicated:
+        indices = np.searchsorted(x, group_x)
+        lowest_mean[indices] = np.minimum(lowest_mean[indices], y.mean(axis=0))
+    for group_x, y in replicated:
+        indices = np.searchsorted(x, group_x)
+        is_near = y.mean(axis=0) <= lowest_mean[indices] + NEAR_BEST_MARGIN
+        pooled_squares[indices] += is_near * y.var(axis=0) * len(y)
+        pooled_df[indices] += is_near * (len(y) - 1)
+    if not (pooled_df >= MIN_CI_DF).any():
+        return [None] * len(groups)
+    return [
+        _compute_ci_band(*_align_curves(group), x, lowest_mean, pooled_squares, pooled_df) if len(group) > 1 else None
+        for group in groups
+    ]
+
+
+def _compute_ci_band(
+    group_x: Points, y: Points, x: Points, lowest_mean: Points, pooled_squares: Points, pooled_df: Points
+) -> Band:
+    indices, mean = np.searchsorted(x, group_x), y.mean(axis=0)
+    is_near = mean <= lowest_mean[indices] + NEAR_BEST_MARGIN
+    df = np.where(is_near, pooled_df[indices], len(y) - 1)
+    variance = np.where(is_near, pooled_squares[indices], y.var(axis=0) * len(y)) / df
+    # As in `seed_variance.moderate`: pooling must not hide an unstable configuration.
+    variance, df = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(df, PRIOR_DF + len(y) - 1)
+    half_width = np.sqrt(variance / len(y))
+    for value in np.unique(df):
+        half_width[df == value] *= t_quantile(0.975, float(value))
+    half_width[is_near & (df < MIN_CI_DF)] = np.nan
+    return Band(group_x, mean - half_width, mean + half_width, is_interval=True)
+
+
+def _align_curves(curves: Sequence[Curve]) -> tuple[Points, Points]:
+    """Return the x values that all curves share, [n], and the curves' values there, [curves, n]."""
+    x = reduce(np.intersect1d, (curve.x for curve in curves))
+    return x, np.stack([curve.y[np.searchsorted(curve.x, x)] for curve in curves])
+
+
+def average_curves(curves: Sequence[Curve]) -> tuple[Curve, Band | None]:
+    """Compute the mean and range of curves at their shared x values. A single curve has no range."""
+    if len(curves) == 1:
+        return curves[0], None
+    x, y = _align_curves(curves)
+    return Curve(x, y.mean(axis=0)), Band(x, y.min(axis=0), y.max(axis=0))
+
+
+def extract_curve(run: RunSummary, kind: str, field: str, *, from_parent: bool = False) -> Curve:
+    """Extract one field against the token count from the metrics records of one kind, such as `train`.
+
+    Args:
+        from_parent: Start the curve of a branch at its parent's last point up to the branch point.
+    """
+
+    def select(source: RunSummary) -> list[Record]:
+        return [r for r in source.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
+
+    records = select(run)
+    if from_parent and records and run.parent and run.origin and records[0]["targets"] > run.origin.targets:
+        records = [r for r in select(run.parent) if r["targets"] <= run.origin.targets][-1:] + records
+    x = np.array([record["targets"] for record in records], dtype=np.float64)
+    return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
+
+
+def extract_communication_curve(run: RunSummary, kind: str, field: str) -> Curve:
+    """Extract one field against the bytes sent per worker, from the first exchange on.
+
+    Local steps send nothing, so several records can have the same byte count. The latest is kept.
+    """
+    points = {r["bytes_sent"]: r[field] for r in run.of_kind(kind) if r.get("bytes_sent") and r.get(field) is not None}
+    return Curve(np.array(list(points), dtype=np.float64), np.array(list(points.values()), dtype=np.float64))
+
+
+def trim_start(curve: Curve, start: float) -> Curve:
+    """Drop the points before `start` tokens."""
+    return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])

@@ -1,0 +1,399 @@
+"""The study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
+
+A study is a set of runs with comparable losses, and a campaign is a multi-stage sweep. In names and output,
+`recipe` means a configuration apart from its seeds, and `noise` means seed variance.
+
+Backticks in the generated text delimit code spans, so `_escape_backticks` replaces them in user-supplied text.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from llama_c4.config.conf_files import group_choices
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import escape_markdown, format_count, format_duration, quote_path
+from llama_c4.storage.metrics import formatting
+from llama_c4.storage.metrics.records import nonfinite_to_none
+from llama_c4.studies.method_descriptions import (
+    TEST_COLUMNS,
+    build_contrast_cells,
+    describe_methods,
+    describe_noise,
+    describe_power,
+    format_interval,
+)
+from llama_c4.studies.question import read_question
+from llama_c4.studies.ranking import advise_on_contender, format_list
+from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
+from llama_c4.studies.report.predictions import format_predictions, score_records
+from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.results.final_losses import format_evaluate_command, get_final_loss
+from llama_c4.studies.results.labels import spell_key
+from llama_c4.studies.results.run_summary import RunSummary, scan
+from llama_c4.studies.scaling.output import records_to_json
+from llama_c4.studies.setting_effects import (
+    SettingEffect,
+    find_boundary_optima,
+    find_fixed_settings,
+    list_diverging_values,
+    list_effects,
+)
+from llama_c4.studies.stats.multiple_comparisons import Verdict
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.studies.study import Study, share_noise
+from llama_c4.studies.table_formats import Cell, Number, Table, join_markdown_rows
+
+MAX_EFFECT_ROWS = 12
+"""Maximum number of table rows. The JSON output has all rows."""
+IMPORTANT_KEYS = (
+    *("model.name", "data.name", "training.total_tokens", "training.tokens_per_parameter", "training.batch_tokens"),
+    *("model.context_length", "optim.name", "optim.lr", "lr_schedule.name", "optim.weight_decay", "optim.beta2"),
+    *("optim.beta1", "lr_schedule.warmup_steps", "topology.name", "topology.num_workers"),
+)
+"""Fixed settings to list on the card, most important first. Results may not generalize to other values."""
+COLUMNS = (
+    *(("tested value", ""), ("best value", ""), ("Δ loss", "number"), ("95% CI", "")),
+    *(("df", "number"), ("p", "number"), ("n", "number"), ("result", "")),
+)
+VERDICT_LABELS = {
+    "worse": "significantly worse",
+    "equal": "equivalent",
+    "undecided": "inconclusive",
+    "observed": "not tested",
+}
+LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "selection bias", "made by": "provenance"}
+"""JSON key → its label on the card, for the keys whose label is different."""
+TABLE_CAPTION = (
+    "Each row compares the best recipe that has this value with the best recipe overall, in nats per token. The 95% "
+    f"confidence intervals (CI) are simultaneous. Equivalent means that the CI is within ±{DEFAULT_TIE_MARGIN:g}."
+)
+
+
+def read_studies(folder: Path, *, pool_code: bool = False) -> list[Study]:
+    """Read the studies below a folder of runs: one per corpus and, for a campaign, per stage.
+
+    Raises:
+        CheckpointError: The folder has neither runs nor a research question registered with `--ask`.
+    """
+    runs = scan(folder, pool_code=pool_code)
+    if not runs and read_question(folder) is None:
+        raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
+    return build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
+
+
+def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[Study]:
+    """Group runs into studies with comparable losses. Campaign stages are sorted by start time."""
+    if is_campaign:
+        runs = sorted(runs, key=lambda run: str(run.lineage[0].get("time")) if run.lineage else "")
+    corpora = group_by_corpus(runs)
+    corpus_by_path = {run.path: name for name, group in corpora.items() for run in group if len(corpora) > 1}
+    groups: dict[str, list[RunSummary]] = {}
+    for run in runs:
+        stage = f"stage {run.path.parent.name}" if is_campaign else ""
+        groups.setdefault(", ".join(filter(None, (stage, corpus_by_path.get(run.path)))), []).append(run)
+    studies = [Study.from_runs(group, name=name) for name, group in groups.items()]
+    return studies if corpus_by_path else share_noise(studies)  # seed variance depends on the corpus
+
+
+# --- prose ------------------------------------------------------------------------------------------------------------
+
+
+def describe_study(study: Study) -> Iterator[tuple[str, str]]:
+    """Yield (JSON key, description) pairs in page order."""
+    if study.ranking:
+        yield "best", _describe_best(study)
+        yield "next", "; ".join(_suggest_next_steps(study))
+        yield "noise", _describe_seed_variance(study)
+    if study.runner_up_difference is not None:
+        yield "power", describe_power(study.runner_up_difference)
+        yield "search", _describe_selection_bias(study)
+    if study.contrasts:
+        yield "methods", describe_methods(study.contrasts.values()).removesuffix(".")
+    if not study.runs:
+        return
+    yield "held fixed, so not tested", _describe_fixed_settings(study)
+    yield "missing", _describe_missing_runs(study)
+    yield "cost", _describe_cost(study)
+    yield "made by", _describe_provenance(study)
+
+
+def _describe_best(study: Study) -> str:
+    best, *others = study.ranking
+    # `reach` is the half-width of the mean's 95% confidence interval (CI).
+    interval = "" if best.reach is None else f", 95% CI [{best.loss - best.reach:.4f}, {best.loss + best.reach:.4f}]"
+    text = (
+        f"{_format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {_format_seed_count(best.seeds)}"
+    )
+    if not others:
+        return f"{text}. No other recipe has finished, so nothing is compared"
+    if study.noise is None:
+        return f"{text}. The differences are not tested"
+    labels: dict[Verdict | None, list[str]] = {"equal": [], "undecided": [], "shown": []}
+    for entry in others:
+        labels[study.verdict(entry.recipe, "relevance") or "undecided"].append(_format_recipe(entry.recipe))
+    groups = {"Equivalent: ": labels["equal"], "Inconclusive: ": labels["undecided"]}
+    parts = [text, *(f"{prefix}{format_list(names)}" for prefix, names in groups.items() if names)]
+    return ". ".join(parts + (["All other ranked recipes are significantly worse"] if labels["shown"] else []))
+
+
+def _suggest_next_steps(study: Study) -> Iterator[str]:
+    """Yield suggestions for further runs."""
+    for key, end in find_boundary_optima(study).items():
+        direction = "higher" if end == "highest" else "lower"
+        yield f"the loss is still decreasing at the {end} {_format_code(spell_key(key))}: try {direction} values"
+    best, runner_up = study.ranking[0], study.runner_up_difference
+    if len(study.ranking) < 2:
+        yield "run a second recipe for comparison"
+    elif runner_up is None:
+        yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
+    elif not study.contenders:
+        yield f"rerun {_format_recipe(best.recipe)} on new seeds before reporting its loss"
+    else:
+        yield (
+            f"for {_format_recipe(best.recipe)} and {_format_recipe(study.contenders[0])}, {advise_on_contender(study)}"
+        )
+
+
+def _describe_seed_variance(study: Study) -> str:
+    if study.noise is None:
+        return "unknown, because no recipe has two seeds with different losses"
+    text = describe_noise(study.noise, study.noise_source and _format_code(study.noise_source))
+    return f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)" if study.noise.is_uneven else text
+
+
+def _describe_selection_bias(study: Study) -> str:
+    best, *others = study.ranking
+    text = (
+        f"the lowest of {len(study.ranking):,} means is about {study.selection_bias:.4f} too low if all recipes "
+        "are equal"
+    )
+    shared_seeds = {seed for entry in others for seed in study.losses[entry.recipe]}
+    extra_seed_losses = [loss for seed, loss in study.losses[best.recipe].items() if seed not in shared_seeds]
+    if not 0 < len(extra_seed_losses) < best.seeds:
+        return text
+    return (
+        f"{text}. On seeds that no other recipe was run with, the best recipe's loss is {fmean(extra_seed_losses):.4f} "
+        f"({_format_seed_count(len(extra_seed_losses))}), which is unbiased if these seeds were run after the selection"
+    )
+
+
+def _describe_fixed_settings(study: Study) -> str:
+    fixed_settings = find_fixed_settings(study)
+    # The name `custom` is the same for all classes, so only a shared class is held fixed.
+    keys = (k.replace(".name", ".class_path") if fixed_settings.get(k) == "custom" else k for k in IMPORTANT_KEYS)
+    listed_keys = [key for key in keys if fixed_settings.get(key, "null") != "null"][:10]
+    sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
+    parts = [f"{formatting.format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
+    parts += [_format_override(key, fixed_settings[key]) for key in listed_keys]
+    num_unlisted = len(fixed_settings) - len(listed_keys)
+    return ", ".join([*parts, *([f"{num_unlisted} more settings"] if num_unlisted else [])])
+
+
+def _list_missing_runs(study: Study) -> list[RunSummary]:
+    """List the runs without a finite final loss."""
+    return [run for run in study.runs if (loss := get_final_loss(run)) is None or not math.isfinite(loss)]
+
+
+def _describe_missing_runs(study: Study) -> str:
+    runs = [f"{_format_code(run.name)} {_escape_backticks(run.state)}" for run in _list_missing_runs(study)]
+    values = [_format_code(value) for value in list_diverging_values(study)]
+    diverging = f". No recipe with {format_list(values)} has finished" if values else ""
+    text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {format_list(runs)}{diverging}" if runs else "none"
+    command = format_evaluate_command(study.runs)
+    return f"{text}. Finished runs get their final loss from {_format_code(command)}" if command else text
+
+
+def _describe_cost(study: Study) -> str:
+    def seconds(runs: Sequence[RunSummary]) -> float:
+        return sum(run.seconds("elapsed_seconds") or 0 for run in runs)
+
+    total = seconds(study.runs)
+    text = f"{format_count(len(study.runs), 'run')}, {format_duration(total)} in total"
+    seconds_on_worse = sum(seconds(r.runs) for r in study.recipes if study.verdict(r.label, "relevance") == "shown")
+    return f"{text}, {seconds_on_worse / total:.0%} of it on significantly worse recipes" if seconds_on_worse else text
+
+
+def _describe_provenance(study: Study) -> str:
+    commits = sorted({_format_code(_format_commit(run.environment.get("git") or {})) for run in study.runs})
+    caches = sorted({_format_code(str(run.environment.get("cache_identity") or "unknown")[:12]) for run in study.runs})
+    times = sorted(str(line["time"]) for run in study.runs for line in run.lineage if "time" in line)
+    text = f"code {format_list(commits)}; token cache {format_list(caches)}"
+    return f"{text}; started {times[0][:10]}" if times else text
+
+
+def _format_commit(git: Mapping[str, Any]) -> str:
+    return str(git.get("commit") or "unknown")[:12] + ("+changes" if git.get("dirty") else "")
+
+
+def _describe_question(question: Mapping[str, str] | None) -> str:
+    if question is not None:
+        return formatting.escape_control_characters(
+            f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
+        )
+    return (
+        "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "
+        "again with new seeds."
+    )
+
+
+def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
+    """Format an effect for `COLUMNS`."""
+    contrast = study.contrasts.get(effect.recipe)
+    interval = format_interval(contrast.interval) if contrast else "unknown"
+    df, p = Number(contrast.difference.freedom if contrast else None, ".1f"), Number(effect.p, "p")
+    value, best = _format_override(effect.setting, effect.value), _format_code(effect.best)
+    # `effect.costs` is the loss increase over the best configuration.
+    return value, best, f"{effect.costs:+.4f}", interval, str(df), str(p), str(effect.seeds), _format_result(effect)
+
+
+def _format_result(effect: SettingEffect) -> str:
+    return "worse (one run, no CI)" if effect.is_far else VERDICT_LABELS[effect.verdict]
+
+
+def _build_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
+    """Build the paragraphs before the first study, as unescaped plain text."""
+    return [_describe_question(question), *([TABLE_CAPTION] if any(map(list_effects, all_studies)) else [])]
+
+
+def _format_rows(study: Study) -> tuple[list[tuple[str, ...]], list[str]]:
+    """Format the effects that the table shows, and a note on the number that it omits, if any."""
+    effects = list_effects(study)
+    num_omitted = len(effects) - MAX_EFFECT_ROWS
+    notes = [f"{format_count(num_omitted, 'more row')} in the `--json` output."] if num_omitted > 0 else []
+    return [_format_row(study, effect) for effect in effects[:MAX_EFFECT_ROWS]], notes
+
+
+def _format_override(key: str, value: str) -> str:
+    """Format a setting as an override, using the short form `model=tiny` if the value selects a config group."""
+    group = key.removesuffix(".name")
+    if key == "model.name" and "." in value:  # see `collapse_model_shape`
+        return _format_code(f"model._target_={value}")
+    return _format_code(f"{group if value in group_choices().get(group, ()) else spell_key(key)}={value}")
+
+
+def _format_recipe(label: str) -> str:
+    return _format_code(label) if label else "the recipe"
+
+
+def _format_seed_count(num_seeds: int) -> str:
+    return "one run" if num_seeds == 1 else f"mean of {num_seeds} seeds"
+
+
+def _escape_backticks(text: str) -> str:
+    return formatting.escape_control_characters(text).replace("`", "'")
+
+
+def _format_code(text: str) -> str:
+    return f"`{_escape_backticks(text)}`"
+
+
+# --- output formats ---------------------------------------------------------------------------------------------------
+
+
+def build_table(all_studies: Sequence[Study]) -> Table:
+    """Build one row per non-best value of each setting, with each study's methods and warnings as notes."""
+    rows: list[list[Cell]] = []
+    notes = [TABLE_CAPTION]
+    for study in all_studies:
+        contrasts = study.contrasts
+        for effect in list_effects(study):
+            numbers = Number(effect.seeds, "d"), Number(effect.costs, "+.4f")
+            test = build_contrast_cells(contrasts.get(effect.recipe))
+            rows.append(
+                [study.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
+            )
+        texts = [describe_methods(contrasts.values()), *(f"Warning: {warning}" for warning in study.warnings)]
+        if missing := _list_missing_runs(study):
+            texts.append(f"Warning: {format_count(len(missing), 'run')} without a final loss")
+        notes += [f"{study.name}: {text}" if study.name else text for text in texts]
+    header = ["study", "setting", "value", "best value", "n", "difference", *TEST_COLUMNS, "result"]
+    first_column = 0 if any(study.name for study in all_studies) else 1
+    return Table(header[first_column:], [row[first_column:] for row in rows], notes)
+
+
+def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
+    """Render the card of a folder, or of studies already read from it. The output is deterministic."""
+    all_studies = read_studies(folder) if all_studies is None else all_studies
+    parts = [
+        f"# Results of {_format_code(folder.resolve().name)}",
+        *map(escape_markdown, _build_introduction(all_studies, read_question(folder))),
+    ]
+    for study in all_studies:
+        if study.name:
+            parts.append(f"## {escape_markdown(formatting.escape_control_characters(study.name))}")
+        rows, notes = _format_rows(study)
+        if rows:
+            cells = [[name for name, _ in COLUMNS], *([cell.replace("|", r"\|") for cell in row] for row in rows)]
+            parts += [join_markdown_rows(cells, [style == "number" for _, style in COLUMNS]), *notes]
+        items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in describe_study(study)]
+        items += [
+            f"* **warning**: {escape_markdown(formatting.escape_control_characters(warning))}"
+            for warning in study.warnings
+        ]
+        parts.append("\n".join(items))
+    if not all_studies:
+        parts.append("No run has started yet.")
+    parts += format_predictions(score_records(folder, [run for study in all_studies for run in study.runs]))
+    return "\n\n".join([*parts, f"Generated by {_format_code(f'llama-c4 card {quote_path(folder)}')}."]) + "\n"
+
+
+def card_to_json(folder: Path, all_studies: Sequence[Study] | None = None) -> dict[str, Any]:
+    """Convert the card to JSON values; a loss that is not finite becomes null."""
+    all_studies = read_studies(folder) if all_studies is None else all_studies
+    return {
+        "folder": str(folder),
+        "question": read_question(folder),
+        "studies": [_study_to_json(study) for study in all_studies],
+        "predictions": records_to_json(score_records(folder, [run for study in all_studies for run in study.runs])),
+    }
+
+
+def _study_to_json(study: Study) -> dict[str, Any]:
+    noise = study.noise
+    losses = {} if study.is_mean else study.losses
+    return {
+        "name": study.name,
+        "noise": noise and nonfinite_to_none(dataclasses.asdict(noise)),
+        "recipes": [dataclasses.asdict(entry) for entry in study.ranking],
+        "losses": {
+            label: nonfinite_to_none({str(seed): loss for seed, loss in runs.items()}) for label, runs in losses.items()
+        },
+        "claims": [dataclasses.asdict(effect) for effect in list_effects(study)],
+        "facts": dict(describe_study(study)),
+        "warnings": study.warnings,
+    }
+
+
+def render_study_section(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> Markup:
+    """Render the card as the first section of a report, omitting studies with a single run."""
+    multi_run_studies = [study for study in all_studies if len(study.runs) > 1]
+    if not multi_run_studies:
+        return EMPTY_MARKUP
+    head = [element("p.muted", text) for text in _build_introduction(multi_run_studies, question)]
+    return join_markup(element("h2", "Summary"), head, [_render_study(study) for study in multi_run_studies])
+
+
+def _render_study(study: Study) -> Markup:
+    title = element("h3", _escape_backticks(study.name)) if study.name else EMPTY_MARKUP
+    items: list[tuple[str, str]] = [
+        (LABELS.get(name, name), _render_code_spans(f"{text}.")) for name, text in describe_study(study)
+    ]
+    items += [("warning", formatting.escape_control_characters(warning)) for warning in study.warnings]
+    fact_list = element("ul", [element("li", element("strong", label), ": ", text) for label, text in items])
+    rows, notes = _format_rows(study)
+    if not rows:
+        return join_markup(title, fact_list)
+    table = render_table(COLUMNS, ([*map(_render_code_spans, row)] for row in rows))
+    omitted_note = [element("p.muted", _render_code_spans(text)) for text in notes]
+    return join_markup(title, table, omitted_note, fact_list)
+
+
+def _render_code_spans(text: str) -> Markup:
+    """Convert backtick spans to `<code>` elements."""
+    return join_markup(element("code", part) if index % 2 else part for index, part in enumerate(text.split("`")))

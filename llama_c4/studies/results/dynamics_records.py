@@ -1,0 +1,103 @@
+"""Load a run's training dynamics for figures: online measurements and post-hoc analyses of checkpoints.
+
+These files can be large, so only reports read them; run listings and sweeps do not.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+from zipfile import BadZipFile
+
+import numpy as np
+
+from llama_c4.storage.checkpoint.paths import ARRAYS_FOLDER
+from llama_c4.storage.metrics.readers import read_json, read_lines
+from llama_c4.storage.metrics.records import Record
+from llama_c4.studies.results.run_summary import Metrics, RunSummary
+
+R = TypeVar("R", bound=Record)
+
+MAX_PLOTTED_UPDATES = 5
+"""Maximum number of updates that get a curve in a figure, evenly spaced over the measured updates."""
+_CURVES = {
+    "line/a_star": ("line/points", "line/changes"),
+    "spectrum/trace": ("spectrum/grid", "spectrum/density"),
+}
+"""Scalar key → names of the arrays (x, y) of the curve that is measured together with that scalar."""
+_SECANT_PREFIX = "secant/"
+
+
+def load_dynamics(run: RunSummary) -> RunSummary:
+    """Return a copy of the run whose records include dynamics/scalars.jsonl and the results in dynamics/analysis.
+
+    Rows of scalars.jsonl and post-hoc curvature results have the kind `dynamics`. Other post-hoc results have their
+    analysis name as the kind. A few rows also get the arrays of their curves, for plotting.
+
+    If an analysis was repeated for an update, the newest result is used. Results for individual workers of simulated
+    decentralized training are skipped.
+    """
+    errors: list[str] = []
+    scalars = run.path / "dynamics" / "scalars.jsonl"
+    rows = [*map(dict, read_lines(scalars, errors))]
+    expected_rows = max(
+        (record.get("rows", 0) for record in run.records if record["kind"] == "dynamics_time"), default=0
+    )
+    if len(rows) < expected_rows:
+        errors.append(f"{scalars}: measurements are missing (found {len(rows)} of {expected_rows} rows)")
+    has_arrays = (run.path / ARRAYS_FOLDER).is_dir()  # a downloaded run may lack the arrays
+    for scalar_key, array_keys in _CURVES.items() if has_arrays else ():
+        for row in subsample_rows([row for row in rows if row.get(scalar_key) is not None]):
+            row |= _read_arrays(run.path / ARRAYS_FOLDER / f"update_{row['update']:08d}.npz", array_keys, errors)
+    rows = [part for row in rows for part in _split_secant_row(row)]
+    rows += _read_analysis_results(run.path / "dynamics" / "analysis", errors)
+    rows.sort(key=lambda row: row.get("targets") or 0)  # by tokens trained on
+    # `faults` holds the error messages about corrupt files.
+    return dataclasses.replace(run, metrics=Metrics.from_records((*run.records, *rows)), faults=(*run.faults, *errors))
+
+
+def subsample_rows(rows: Sequence[R]) -> list[R]:
+    """Select at most `MAX_PLOTTED_UPDATES` evenly spaced rows, including the first and the last."""
+    indices = np.linspace(0, len(rows) - 1, min(MAX_PLOTTED_UPDATES, len(rows))).round().astype(int)
+    return [rows[index] for index in indices]
+
+
+def _split_secant_row(row: dict[str, Any]) -> list[dict[str, Any]]:
+    """Move a row's secant statistics into a separate row for the previous update, which is the update they describe.
+
+    A secant (the gradient difference across an update) needs the next gradient, so it is logged one update late.
+    Secants exist only in full-batch runs, where all updates have the same number of tokens.
+    """
+    if not (secant := {key: value for key, value in row.items() if key.startswith(_SECANT_PREFIX)}):
+        return [row]
+    previous_update = row["update"] - 1
+    previous_row = {
+        "kind": row["kind"],
+        "update": previous_update,
+        "targets": row["targets"] * (previous_update - 1) // previous_update,
+    }
+    return [previous_row | secant, {key: value for key, value in row.items() if key not in secant}]
+
+
+def _read_analysis_results(folder: Path, errors: list[str]) -> list[dict[str, Any]]:
+    """Read the newest result file of each analysis and update."""
+    latest: dict[tuple[str, int], dict[str, Any]] = {}
+    for path in sorted(folder.glob("update_????????/*.json"), key=lambda path: path.stat().st_mtime_ns):
+        record = dict(read_json(path, errors))
+        if "kind" in record and "update" in record:
+            arrays = path.with_suffix(".npz")
+            record |= _read_arrays(arrays, None, errors) if arrays.exists() else {}
+            latest[record["kind"], record["update"]] = record
+    return [row | ({"kind": "dynamics"} if row["kind"] == "curvature" else {}) for row in latest.values()]
+
+
+def _read_arrays(path: Path, names: tuple[str, ...] | None, errors: list[str]) -> dict[str, Any]:
+    """Read arrays from an .npz file by name. If the file is corrupt, append to `errors` and return no arrays."""
+    try:
+        with np.load(path, allow_pickle=False) as archive:
+            return {name: archive[name] for name in names or archive.files}
+    except (OSError, ValueError, KeyError, BadZipFile) as error:
+        errors.append(f"{path}: {error}")
+        return {}

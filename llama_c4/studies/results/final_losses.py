@@ -1,0 +1,130 @@
+"""Group final losses by configuration and seed, as input for `llama_c4.studies.stats`.
+
+In names, `recipe` means a configuration apart from its seeds. `run.draw` is a run's seed, or (seed, data seed) if the
+two differ.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from llama_c4.config.formatting import quote_path
+from llama_c4.storage.metrics.formatting import escape_control_characters
+from llama_c4.studies.results.code_versions import list_code_warnings
+from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
+from llama_c4.studies.results.run_summary import RunSummary, merge_runs
+from llama_c4.studies.results.sources import DATA_SEED, SEED_KEY, get_seeds, list_branch_warnings
+from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN
+
+_MAX_LISTED_RUNS = 4
+GetLoss = Callable[[RunSummary], float | None]
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """Runs, or rows of a loss table, that differ only in their seeds.
+
+    Attributes:
+        label: The settings that distinguish the configuration from the others; empty if it is the only configuration.
+        losses: Seed → final loss, in nats per token; NaN if the run diverged. Runs without a loss are omitted.
+        settings: The first run's settings. For a table, the text of the label's settings; see `labels.parse_label`.
+        runs: All runs, including unfinished runs; empty for a table.
+        sd: The standard deviation across seeds that a table of means reports.
+        size: The `parameters`, `tokens` and `lr` of a table's rows, if they were read.
+    """
+
+    label: str
+    losses: Mapping[Hashable, float]
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    runs: Sequence[RunSummary] = ()
+    sd: float | None = None
+    size: Mapping[str, float] = field(default_factory=dict)
+
+    @classmethod
+    def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
+        """Collect one loss per seed. The branches of one trunk are not independent, so they give their mean."""
+        losses = {
+            run.path: loss for run in runs if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
+        }
+        groups = group_by_seed([run for run in runs if run.path in losses])
+        means = {seed: fmean(losses[run.path] for run in group) for seed, group in groups.items()}
+        return cls(label, means, runs[0].settings, runs)
+
+
+def group_by_seed(runs: Sequence[RunSummary]) -> dict[Hashable, list[RunSummary]]:
+    """Group a recipe's runs by the seed that pairs them, dropping repeats. Only branches give groups of several."""
+    groups: dict[Hashable, dict[Hashable, RunSummary]] = {}
+    for run in runs:
+        groups.setdefault(run.draw, {}).setdefault(get_seeds(run.settings), run)
+    return {seed: list(group.values()) for seed, group in groups.items()}
+
+
+def get_final_loss(run: RunSummary) -> float | None:
+    """Return a run's final loss; NaN if it diverged.
+
+    If training logged no final loss, use the result of `llama-c4 evaluate` on the final weights, if any.
+    """
+    if run.is_diverged:
+        return math.nan
+    evaluated = run.evaluated or {}
+    is_final_checkpoint = evaluated.get("targets") == run.total_targets  # token counts
+    if run.result.get("status") == "finished" and "update" in evaluated:
+        is_final_checkpoint = evaluated["update"] == run.result.get("update")
+    return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
+
+
+def get_final_subset_loss(run: RunSummary) -> float | None:
+    """Return a finished run's last loss on the validation subset. For an unfinished run, a full loss may follow."""
+    return run.subset_loss if run.result.get("status") == "finished" else None
+
+
+def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about runs that have different code or precisions, or that are not independent."""
+    warnings = [*list_code_warnings(runs), *list_branch_warnings(runs)]
+    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
+    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
+    if len(precisions) > 1:
+        examples = escape_control_characters(" and ".join(f"{kind} ({name})" for kind, name in precisions.items()))
+        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
+    return warnings
+
+
+def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
+    """Format the command that gives finished runs their missing final loss; empty if no run needs it."""
+    pending = [run for run in runs if run.result.get("status") == "finished" and get_final_loss(run) is None]
+    paths = [quote_path(Path(os.path.relpath(run.place))) for run in pending[:_MAX_LISTED_RUNS]]
+    paths += ["…"] if len(pending) > _MAX_LISTED_RUNS else []
+    return escape_control_characters(f"llama-c4 evaluate {' '.join(paths)}") if paths else ""
+
+
+def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
+    """Group runs by configuration, in order of first appearance."""
+    groups: dict[str, list[RunSummary]] = {}
+    for run in runs:
+        groups.setdefault(run.recipe, []).append(run)
+    recipes = list(groups.values())
+    settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for group in recipes]
+    names = disambiguate(
+        build_run_labels(settings), lambda indices: shorten_names([recipes[index][0].name for index in indices])
+    )
+    names = disambiguate(names, lambda indices: [str(recipes[index][0].path) for index in indices])
+    return [Recipe.from_runs(name, group, get_loss) for name, group in zip(names, recipes, strict=True)]
+
+
+def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[Recipe]:
+    """Find the configurations on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
+    groups: dict[str, list[RunSummary]] = {}
+    # Also group by parent folder, because runs in different folders may have been trained with different code.
+    for run in next(iter(group_by_corpus(merge_runs(runs)).values())):
+        groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
+    recipes = [Recipe.from_runs(name, group, get_final_loss) for name, group in groups.items()]
+    return [
+        recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR_BEST_MARGIN
+    ]

@@ -1,0 +1,496 @@
+"""Read run folders as summaries of their settings, progress and metrics.
+
+This module only reads files and does not import torch, so it works while a run is training. It also reads runs of older
+llama_c4 releases, because settings are plain dotted keys and values that are not validated against the current schema.
+
+A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
+does not prevent reading the remaining data.
+
+In names, `targets` counts training tokens, and a worker is one model replica in decentralized training. A
+"published" run is a run in the dataset layout of `llama-c4 export`, or the run folder of another program.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import socket
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, partial
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from llama_c4.config.custom_model import COUNTED_KEYS
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
+from llama_c4.log import get_logger
+from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
+from llama_c4.runtime.user_code.record import Versions, read_versions
+from llama_c4.storage.checkpoint.origin import Origin, read_origin
+from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
+from llama_c4.storage.metrics.formatting import escape_control_characters
+from llama_c4.storage.metrics.readers import iter_lines, read_json, read_lines, read_settings
+from llama_c4.storage.metrics.records import Record
+from llama_c4.studies.published.linked_folder import as_run_folder, is_published
+from llama_c4.studies.results.code_versions import distinguish_code
+from llama_c4.studies.results.sources import (
+    DATA_SEED,
+    SEED_KEY,
+    SOURCE_KEY,
+    STORED_SOURCE_KEYS,
+    get_seeds,
+    get_trunk_seeds,
+    identify_source,
+    relate_runs,
+)
+
+logger = get_logger(__name__)
+
+LIVE_STATES = ("starting", "training", "evaluating")
+_EVALUATION_DATA_KEYS = (
+    *("evaluation.subset_blocks", "evaluation.subset_seed", "evaluation.context_length"),
+    *("evaluation.sampled_train_tokens", "evaluation.sample_blocks"),
+)
+"""Settings that select the evaluation data. Runs that differ in them train alike, but their losses are not comparable.
+"""
+_OLD_RUN = re.compile(r"\.old-\d+$")
+_WORKER_LOSS = re.compile(r"worker_\d+_loss")
+
+
+class Metrics:
+    """A run's metric records. Only their summary is in memory until `records` is used, because a record takes 2 kB.
+
+    Attributes:
+        last: Kind → its last record.
+        latest: Kind → field → the last value that is not null.
+        worker_record: The last record with per-worker losses.
+        is_finite: Whether all losses and gradient norms are finite.
+    """
+
+    def __init__(self, read: Callable[[list[str]], Iterable[Record]], errors: list[str]) -> None:
+        """Summarize the records that `read` yields. It appends the messages about corrupt lines to its argument."""
+        self._read = read
+        self.last: dict[object, Record] = {}
+        self.latest: dict[object, dict[str, Any]] = {}
+        self.worker_record: Record = {}
+        self.diverged_workers: list[Any] = []
+        self.is_finite = True
+        series: dict[object, dict[str, list[Any]]] = {
+            "train": {"targets_per_second": [], "peak_memory_bytes": []},
+            "validation": {"loss": []},
+        }
+        for record in read(errors):
+            kind = record.get("kind")
+            self.last[kind] = record
+            self.latest.setdefault(kind, {}).update(item for item in record.items() if item[1] is not None)
+            self.is_finite &= _has_finite_loss(record)
+            if any(map(_WORKER_LOSS.fullmatch, record)):
+                self.worker_record = record
+            if kind == "diverged":
+                self.diverged_workers.append(record.get("worker"))
+            for name, values in series.get(kind, {}).items():
+                values += [record[name]] if _is_finite(record.get(name)) else []
+        rates, peaks = series["train"].values()
+        self.rate: float | None = median(rates) if rates else None
+        self.peak_memory_bytes: int | None = max(peaks, default=None)
+        self.best_subset_loss: float | None = min(series["validation"]["loss"], default=None)
+
+    @classmethod
+    def from_records(cls, records: Sequence[Record]) -> Metrics:
+        return cls(lambda _: records, [])
+
+    def read(self) -> Iterable[Record]:
+        """Read the records again, without keeping them."""
+        return self._read([])
+
+    @cached_property
+    def records(self) -> tuple[Record, ...]:
+        return tuple(self.read())
+
+    @cached_property
+    def by_kind(self) -> dict[object, list[Record]]:
+        groups: dict[object, list[Record]] = {}
+        for record in self.records:
+            groups.setdefault(record.get("kind"), []).append(record)
+        return groups
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSummary:
+    """A snapshot of a run folder.
+
+    Attributes:
+        settings: Dotted key → value from config.yaml, in file order, except for `other_settings`. See also
+            `code_versions.distinguish_code` and `sources`.
+        status: Contents of status.json; empty if the file is missing.
+        result: Contents of result.json; empty until the run has ended.
+        environment: Contents of environment.json.
+        lineage: Lines of lineage.jsonl, one each time the run was started or resumed, or accepted an edit.
+        metrics: The contents of metrics.jsonl.
+        faults: Error messages for corrupt data, each with its file and line.
+        has_process: Whether a process holds the folder's lock; None if this machine cannot determine that.
+        seen_at: Time of the last write, in seconds since the epoch.
+        evaluations: Lines of evaluations.jsonl, one per `llama-c4 evaluate`.
+        has_state: Whether there is a checkpoint to evaluate or resume from.
+        published: The original folder of a published run; otherwise None. Such a run is read through `path`, a folder
+            of links to its files.
+        other_settings: The entries of config.yaml that never distinguish runs: callbacks that only observe, a custom
+            model's parameter counts, unset options of parameter groups, and the path and digest of a source.
+        code: The recorded versions of the user's code.
+        origin: Contents of origin.json; None if the run started from random weights.
+        parent: The run that this run was branched from, if both were read together.
+    """
+
+    path: Path
+    settings: Mapping[str, Any]
+    status: Record
+    result: Record
+    environment: Record
+    lineage: tuple[Record, ...]
+    metrics: Metrics
+    faults: tuple[str, ...]
+    has_process: bool | None
+    seen_at: float
+    evaluations: tuple[Record, ...] = ()
+    has_state: bool = True
+    published: Path | None = None
+    other_settings: Mapping[str, Any] = field(default_factory=dict)
+    code: Versions = field(default_factory=dict)
+    origin: Origin | None = None
+    parent: RunSummary | None = field(default=None, repr=False)
+
+    @property
+    def name(self) -> str:
+        return self.path.name if self.published is None else str(self.published)
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        """Lines of metrics.jsonl, read on first use. NaN and infinity are restored from "<field>_nonfinite"."""
+        return self.metrics.records
+
+    @property
+    def place(self) -> Path:
+        """The folder to show to users: the original folder of a published run, otherwise `path`."""
+        return self.published or self.path
+
+    @cached_property
+    def recipe(self) -> str:
+        """A key that identifies the configuration. Runs that differ only in their seeds share it."""
+        legacy_defaults = get_legacy_defaults()  # for runs that predate a setting
+        # In full-batch training, the micro-batch size affects rounding, so it is part of the key.
+        is_full_batch = self.settings.get("trainer.name") == "full_batch"
+        non_legacy = ((key, value) for key, value in self.settings.items() if legacy_defaults.get(key, ...) != value)
+        return repr(sorted(item for item in non_legacy if _defines_recipe(item[0], is_full_batch)))
+
+    @property
+    def state(self) -> str:
+        """The state from status.json, corrected if the process has died or the run has diverged."""
+        state = str(self.status.get("state", "no status"))
+        if self.is_diverged:
+            return "diverged"
+        if num_diverged := len(self.diverged_workers):
+            state = f"{state} ({num_diverged} of {self.settings.get('topology.num_workers', '?')} workers diverged)"
+        if state.split()[0] not in LIVE_STATES or self.has_process:
+            expects_no_checkpoint = (
+                self.settings.get("training.checkpoint_policy") == "none" or self.published is not None
+            )
+            return state if state != "finished" or self.has_state or expects_no_checkpoint else "finished (no state)"
+        return "interrupted (no process)" if self.has_process is False else f"{state}?"
+
+    @property
+    def rank(self) -> tuple[bool, int, float]:
+        """A sort key: runs with a final loss, then with only a subset loss, then with none, then diverged runs."""
+        losses = (self.final_loss, self.subset_loss)
+        tier, loss = next(((i, x) for i, x in enumerate(losses) if x is not None and math.isfinite(x)), (2, 0.0))
+        return self.is_diverged, tier, loss
+
+    @property
+    def is_diverged(self) -> bool:
+        """Whether the run reported divergence, or logged a non-finite loss or gradient norm."""
+        is_reported = "diverged" in (self.status.get("state"), self.result.get("status"))
+        return is_reported or not (self.metrics.is_finite and _has_finite_loss(self.result))
+
+    @cached_property
+    def diverged_workers(self) -> list[int]:
+        """Indices of the workers that diverged while the other, independent workers continued training."""
+        workers = [*self.metrics.diverged_workers, *(self.result.get("diverged_workers") or [])]
+        return sorted({worker for worker in workers if isinstance(worker, int)})
+
+    @property
+    def worker_losses(self) -> list[float]:
+        """The finite per-worker losses of the latest record that has per-worker losses."""
+        latest = self.metrics.worker_record
+        return [value for key, value in latest.items() if _WORKER_LOSS.fullmatch(key) and _is_finite(value)]
+
+    @property
+    def final_loss(self) -> float | None:
+        """Loss on the full validation split after the last update, in nats per token."""
+        loss = self.result.get("loss")
+        return loss if loss is not None else self._get_latest("final_validation", "loss")
+
+    @property
+    def evaluated(self) -> Record | None:
+        """The result of `llama-c4 evaluate` on the full validation split, for a run that has no final loss.
+
+        If there are several results, this is the newest result for the latest checkpoint. Results for individual
+        workers, or with another sequence length than the run's, are ignored.
+        """
+        if self.final_loss is not None:
+            return None
+        evaluations = [r for r in self.evaluations if r.get("scope") == "full" and "worker" not in r and "loss" in r]
+        length = self.settings.get("evaluation.context_length") or self.settings.get("model.context_length")
+        evaluations = [r for r in evaluations if r.get("context_length", length) == length]
+        return max(reversed(evaluations), key=lambda record: record.get("update") or 0, default=None)
+
+    @property
+    def headline(self) -> Record:
+        """The run's main evaluation record: the final validation, or else the latest on the validation subset."""
+        measured = self.metrics.last.get("final_validation") or self.metrics.last.get("validation", {})
+        return self.result if self.result.get("loss") is not None else measured
+
+    @property
+    def num_parameters(self) -> int | None:
+        """Number of unique parameters; tied embeddings count once."""
+        return _first_not_none(self.result.get("num_parameters"), self.environment.get("parameters"))
+
+    @property
+    def subset_loss(self) -> float | None:
+        """Latest loss on the validation subset, in nats per token."""
+        return self._get_latest("validation", "loss")
+
+    @property
+    def best_subset_loss(self) -> float | None:
+        """Smallest finite loss on the validation subset."""
+        return self.metrics.best_subset_loss
+
+    @property
+    def training_sample_loss(self) -> float | None:
+        """Latest loss on the fixed sample of the training set, in nats per token."""
+        return self._get_latest("training_sample", "loss")
+
+    @property
+    def lr(self) -> float | list[float] | None:
+        """Peak learning rate; a list if it is set per worker."""
+        return self.settings.get("optim.lr", self.status.get("lr"))
+
+    @property
+    def seed(self) -> int | list[int] | None:
+        return self.settings.get(SEED_KEY)
+
+    @property
+    def draw(self) -> Hashable:
+        """The run's seeds, as a key for pairing runs: the seed, or (seed, data seed) if the two differ.
+
+        A branch has the seeds of its trunk, because the branches of one trunk are not independent.
+        """
+        return get_trunk_seeds(self) if self.is_branch else get_seeds(self.settings)
+
+    @property
+    def is_branch(self) -> bool:
+        return get_trunk_seeds(self) is not None
+
+    @property
+    def run_id(self) -> str | None:
+        run_id = self.status.get("run_id") or self.result.get("run_id")
+        return str(run_id) if run_id else None
+
+    @property
+    def update(self) -> int | None:
+        """Number of optimizer steps so far."""
+        return _first_not_none(self.status.get("update"), self._get_latest("train", "update"))
+
+    @property
+    def targets(self) -> int | None:
+        """Number of tokens trained on so far."""
+        return _first_not_none(self.status.get("targets"), self._get_latest("train", "targets"))
+
+    @property
+    def total_targets(self) -> int | None:
+        """Number of tokens in the training budget."""
+        return _first_not_none(self.status.get("total_targets"), self.result.get("total_targets"))
+
+    @property
+    def rate(self) -> float | None:
+        """Training throughput in tokens per second: the median over logging windows, which ignores a slow start."""
+        return self.metrics.rate
+
+    @property
+    def peak_memory_bytes(self) -> int | None:
+        return self.metrics.peak_memory_bytes
+
+    def seconds(self, field: str) -> float | None:
+        """Return `training_seconds` or `elapsed_seconds` from the result, or else from the latest logging window."""
+        return _first_not_none(self.result.get(field), self._get_latest("train", field))
+
+    def of_kind(self, kind: str) -> list[Record]:
+        """Return the records of one kind, such as `train` or `validation`."""
+        return self.metrics.by_kind.get(kind, [])
+
+    def _get_latest(self, kind: str, field: str) -> Any:
+        return self.metrics.latest.get(kind, {}).get(field)
+
+
+@cache
+def _defines_recipe(key: str, is_full_batch: bool) -> bool:
+    """Check whether a setting distinguishes configurations. Unknown settings are assumed to distinguish them."""
+    if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
+        return False
+    leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
+    is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS or key.startswith("callbacks.")
+    return is_recipe or (is_full_batch and key == "training.micro_batch_size")
+
+
+def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:
+    """Check whether a key of config.yaml belongs to `RunSummary.other_settings`."""
+    if key.startswith("callbacks.") and not settings.get(f"callbacks.{key.split('.')[1]}.affects_training"):
+        return True
+    is_new_section = key.startswith(("model.", "optim.groups.", "aux_losses.", "callbacks."))
+    is_unset_option = key.startswith("optim.groups.") and ".init_args." not in key and settings[key] is None
+    is_derived = key in (*COUNTED_KEYS, *STORED_SOURCE_KEYS)
+    return is_derived or is_unset_option or (is_new_section and key.endswith(".init_args"))
+
+
+def read_run(run_dir: Path) -> RunSummary:
+    """Read a finished or unfinished run folder, or a run in the published layout.
+
+    Raises:
+        CheckpointError: The folder has no config.yaml.
+    """
+    if is_published(run_dir):
+        return replace(read_run(as_run_folder(run_dir)), published=run_dir)
+    if not (run_dir / "config.yaml").is_file():
+        raise CheckpointError(f"{run_dir} is not a run folder (no config.yaml). Pass the folder of a training run.")
+    errors: list[str] = []
+    status = read_json(run_dir / "status.json", errors)
+    errors += status.get("read_errors", ())
+    evaluations = read_lines(run_dir / "evaluations.jsonl", errors)
+    settings = read_settings(run_dir / "config.yaml", errors)
+    other_settings = {key: value for key, value in settings.items() if _is_other_setting(key, settings)}
+    try:
+        code = read_versions(run_dir)
+    except CheckpointError as error:
+        code = {}
+        errors.append(str(error))
+    try:
+        origin = read_origin(run_dir)
+    except CheckpointError as error:
+        origin = None
+        errors.append(str(error))
+    if source := identify_source(settings, origin):
+        settings = {**settings, SOURCE_KEY: source}
+    return RunSummary(
+        path=run_dir.resolve(),
+        settings={key: value for key, value in settings.items() if key not in other_settings},
+        other_settings=other_settings,
+        code=code,
+        origin=origin,
+        status=status,
+        result=read_json(run_dir / "result.json", errors),
+        environment=read_json(run_dir / "environment.json", errors),
+        lineage=read_lines(run_dir / "lineage.jsonl", errors),
+        metrics=Metrics(partial(iter_lines, run_dir.absolute() / "metrics.jsonl"), errors),
+        faults=tuple(errors),
+        has_process=_has_process(run_dir, status),
+        seen_at=_last_modified_time(run_dir),
+        evaluations=evaluations,
+        has_state=bool(list_checkpoints(run_dir)),
+    )
+
+
+def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
+    """Read every run folder at or below a folder, sorted by path. For a sweep's job folder, read that sweep's runs.
+
+    Subfolders of run folders, token caches, hidden folders and runs archived by a restart (NAME.old-N) are skipped.
+    Runs with different user code get different settings, unless `pool_code` is set.
+
+    Raises:
+        CheckpointError: The folder does not exist.
+    """
+    if not folder.is_dir():
+        raise CheckpointError(f"{folder} is not a folder. Pass the folder that contains the runs (run.output_dir).")
+    runs = [read_run(path) for path in _read_planned_runs(folder) or find_run_folders(folder)]
+    _warn_about_foreign_runs(runs)
+    return merge_runs(runs, pool_code=pool_code)
+
+
+def read_folder(folder: Path) -> list[RunSummary]:
+    """Read a run folder, or the runs below a folder. Raises CheckpointError if there are none."""
+    if runs := [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder):
+        return runs
+    raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
+
+
+def read_folders(folders: Sequence[Path], *, pool_code: bool = False) -> list[RunSummary]:
+    """Read the runs of several folders, without duplicates; see `read_folder`."""
+    return merge_runs((run for folder in folders for run in read_folder(folder)), pool_code=pool_code)
+
+
+def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[RunSummary]:
+    """Combine runs that were read separately: remove duplicates, and distinguish their code and their sources."""
+    return relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
+
+
+def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
+    """Warn about unreadable data in other programs' runs, and once per set of assumptions made about their format."""
+    names_by_assumptions: dict[str, list[str]] = {}
+    for run in runs:
+        for error in run.status.get("read_errors", ()):
+            logger.warning(escape_control_characters(f"skipped {error}"))
+        if assumptions := run.status.get("assumptions"):
+            names_by_assumptions.setdefault(assumptions, []).append(run.name)
+    for assumptions, (first, *others) in names_by_assumptions.items():
+        names = f"{first} and {len(others)} more" if others else first
+        logger.warning(escape_control_characters(f"{names}: unknown log format. Assumed: {assumptions}"))
+
+
+def _read_planned_runs(folder: Path) -> list[Path]:
+    """List the run folders in the plan of a sweep's job folder; empty for any other folder."""
+    plan = folder / "stages" / "sweep" / "plan.json"
+    runs = [Path(entry["run"]) for entry in read_json(plan, []).get("runs", [])]
+    return [run for run in runs if (run / "config.yaml").is_file()]
+
+
+def find_run_folders(folder: Path) -> Iterator[Path]:
+    """Yield the run folders at or below a folder, with the exclusions listed in `scan`."""
+    if is_hydra_output(folder):
+        return
+    if is_published(folder):
+        yield folder
+        return
+    if (folder / "config.yaml").is_file():
+        if not any((folder / name).exists() for name in ("state.pt", "model.safetensors")):  # not an exported model
+            yield folder
+        return
+    for child in sorted(folder.iterdir()):
+        is_excluded = _OLD_RUN.search(child.name) or child.name == "caches" or child.name[0] == "."
+        is_dataset_export = (child / CHECKSUMS_FILE).is_file()
+        if child.is_dir() and not child.is_symlink() and not is_excluded and not is_dataset_export:
+            yield from find_run_folders(child)
+
+
+def _first_not_none(*values: Any) -> Any:
+    return next((value for value in values if value is not None), None)
+
+
+def _is_finite(value: object) -> bool:
+    return isinstance(value, (int, float)) and math.isfinite(value)
+
+
+def _has_finite_loss(record: Record) -> bool:
+    return all(math.isfinite(record.get(name) or 0) for name in ("loss", "grad_norm"))
+
+
+def _has_process(run_dir: Path, status: Record) -> bool | None:
+    locked = is_locked(run_dir / LOCK_FILE)
+    if locked is not False:
+        return locked
+    # A lock held on another machine may not be visible through a network file system.
+    is_this_host = status.get("host") in (None, socket.gethostname())
+    return False if is_this_host else None
+
+
+def _last_modified_time(run_dir: Path) -> float:
+    paths = (run_dir / name for name in ("config.yaml", "status.json", "metrics.jsonl", "result.json"))
+    return max(path.stat().st_mtime for path in paths if path.exists())

@@ -1,0 +1,177 @@
+"""Legacy unpaired sequential test of `llama-c4 trial`, for trials.json files written by older releases.
+
+New files use `sequential_test.py`.
+
+A "change" is a variant of the baseline configuration that is under test. Let g_n be the baseline's mean loss minus the
+mean loss of the change's first n runs, and s the standard deviation (sd) across seeds. The change gets a second run if
+g_1 > 0.86 s, gets two more if g_2 > 1.14 s, and is kept if g_4 > a s. All changes share the baseline runs and the
+estimate of s, so their tests are correlated. The threshold `a` accounts for this correlation, and limits the
+family-wise error rate over 100 ineffective changes to 5%.
+
+The integrals below use units in which the true sd is 1; b is the sampling error of the baseline's mean.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from statistics import fmean
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from llama_c4.studies.stats.distributions import build_scale_quadrature, find_root
+from llama_c4.studies.stats.seed_variance import SeedVariance
+
+MAX_CHANGES = 100
+FAMILY_WISE_ALPHA = 0.05
+"""Family-wise error rate: the probability of keeping any of `MAX_CHANGES` ineffective changes."""
+FIRST_THRESHOLD, SECOND_THRESHOLD = 0.86, 1.14  # in standard deviations
+RUNS_PER_CHANGE = 4
+_GRID = np.linspace(-9, 9, 18_001)
+_NORMAL_TAIL = np.array([math.erfc(z / math.sqrt(2)) / 2 for z in _GRID])
+_INTEGRATION_LIMIT = 6 * math.sqrt(2)
+_NUM_SCALE_NODES = 30
+_HERMITE_NODES, _HERMITE_WEIGHTS = np.polynomial.hermite_e.hermegauss(20)
+_LEGENDRE_NODES, _LEGENDRE_WEIGHTS = np.polynomial.legendre.leggauss(16)
+
+Verdict = Literal["keep", "again", "drop"]
+"""JSON values for: accept the change, run more seeds, reject the change."""
+
+
+@dataclass(frozen=True)
+class Judgement:
+    """The verdict on a change after its latest interim analysis.
+
+    Attributes:
+        runs: Number of runs analyzed; 0 before the first analysis.
+        gain: The baseline's mean loss minus the mean loss of these runs, in nats per token.
+        critical_gain: The threshold that the gain must exceed.
+        missing_runs: Number of additional runs required before the next analysis.
+    """
+
+    verdict: Verdict
+    runs: int = 0
+    gain: float = 0.0
+    critical_gain: float = 0.0
+    missing_runs: int = 0
+
+
+@dataclass(frozen=True)
+class LegacyRule:
+    """The unpaired test of changes against one baseline. The field names are keys in trials.json.
+
+    Attributes:
+        mean: Mean loss of the baseline, in nats per token.
+        runs: Number of baseline runs.
+        noise: Standard deviation across the seeds of a configuration.
+        freedom: Degrees of freedom of `noise`.
+        factor: The final threshold `a`, in standard deviations.
+        most_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands for
+            the mean of `most_runs` / 4 runs.
+    """
+
+    mean: float
+    runs: int
+    noise: float
+    freedom: float
+    factor: float
+    most_runs: int = RUNS_PER_CHANGE
+    confirm: ClassVar[int] = 0  # unlike `SequentialRule`, this rule never retests a gain on new seeds
+
+    @classmethod
+    def plan(
+        cls, mean: float, runs: int, seed_variance: SeedVariance, *, most_runs: int, changes: int, risk: float
+    ) -> LegacyRule:
+        """Choose the final threshold so that the family-wise error rate over `changes` tests is at most `risk`."""
+        factor = find_final_threshold(runs / (most_runs // 4), seed_variance.spread_freedom, changes, risk)
+        return cls(mean, runs, seed_variance.spread, seed_variance.spread_freedom, factor, most_runs)
+
+    def judge(self, losses: Sequence[float]) -> Judgement:
+        """Judge a change by the final losses of its runs, given in the order in which they were analyzed."""
+        runs_per_quarter, judgement = self.most_runs // 4, Judgement("again")
+        standard_error = self.noise / math.sqrt(runs_per_quarter)
+        for quarters, threshold in ((1, FIRST_THRESHOLD), (2, SECOND_THRESHOLD), (4, self.factor)):
+            runs = runs_per_quarter * quarters
+            if len(losses) < runs:
+                return Judgement("again", judgement.runs, judgement.gain, judgement.critical_gain, runs - len(losses))
+            gain, critical_gain = self.mean - fmean(losses[:runs]), threshold * standard_error
+            judgement = Judgement("keep" if gain > critical_gain else "drop", runs, gain, critical_gain)
+            if judgement.verdict == "drop":
+                break
+        return judgement
+
+    def risk_spent(self, changes: int) -> float:
+        """Compute the probability of any false positive among `changes` ineffective changes."""
+        return family_wise_error_rate(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
+
+    @property
+    def half_power_gain(self) -> float:
+        """The true gain that is detected with 50% power, in nats per token."""
+        runs_per_quarter = self.most_runs // 4
+        return (
+            _find_half_power_gain(self.factor, self.runs / runs_per_quarter, self.freedom)
+            * self.noise
+            / math.sqrt(runs_per_quarter)
+        )
+
+
+def family_wise_error_rate(
+    final_threshold: float, baseline_runs: float, df: float, changes: int = MAX_CHANGES
+) -> float:
+    """Compute the probability of keeping any of `changes` ineffective changes."""
+    scales, scale_weights = build_scale_quadrature(df, points=_NUM_SCALE_NODES)
+    keep_probability = _compute_keep_probability(final_threshold, _HERMITE_NODES / math.sqrt(baseline_runs), scales)
+    return float(_HERMITE_WEIGHTS @ (1 - (1 - keep_probability) ** changes) @ scale_weights / _HERMITE_WEIGHTS.sum())
+
+
+@cache
+def find_final_threshold(
+    baseline_runs: float, df: float, changes: int = MAX_CHANGES, risk: float = FAMILY_WISE_ALPHA
+) -> float:
+    """Find the smallest final threshold `a` for which `family_wise_error_rate` is at most `risk`."""
+
+    def risk_margin(log_threshold: float) -> float:
+        return risk - family_wise_error_rate(math.exp(log_threshold), baseline_runs, df, changes)
+
+    return math.exp(find_root(risk_margin, math.log(SECOND_THRESHOLD), math.log(1e6))) * (1 + 1e-9)
+
+
+def compute_power(final_threshold: float, baseline_runs: float, df: float, gain: float) -> float:
+    """Compute the probability of keeping a change with the given true gain, in standard deviations."""
+    scales, scale_weights = build_scale_quadrature(df, points=_NUM_SCALE_NODES)
+    keep_probability = _compute_keep_probability(
+        final_threshold, _HERMITE_NODES / math.sqrt(baseline_runs) + gain, scales
+    )
+    return float(_HERMITE_WEIGHTS @ keep_probability @ scale_weights / _HERMITE_WEIGHTS.sum())
+
+
+@cache
+def _find_half_power_gain(final_threshold: float, baseline_runs: float, df: float) -> float:
+    """Find the gain, in standard deviations, that is detected with 50% power."""
+    return find_root(
+        lambda gain: compute_power(final_threshold, baseline_runs, df, gain) - 0.5, 0.0, 4 * final_threshold + 4
+    )
+
+
+def _compute_keep_probability(final_threshold: float, baseline_error: np.ndarray, scales: np.ndarray) -> np.ndarray:
+    """Compute the probability of keeping a change, [L, S], for each baseline error [L] and sd estimate [S].
+
+    The integral is over the sum x of the gains of the change's first two runs. Given x, the first gain is normal with
+    mean x/2 and variance 1/2, and the sum of the last two gains has variance 2.
+    """
+    b, s = baseline_error[:, None, None], scales[None, :, None]
+    low = np.clip(2 * (SECOND_THRESHOLD * s - b), -_INTEGRATION_LIMIT, _INTEGRATION_LIMIT)
+    width = _INTEGRATION_LIMIT - low
+    x = low + width * (_LEGENDRE_NODES + 1) / 2
+    density = np.exp(-(x**2) / 4) / math.sqrt(4 * math.pi)
+    passes_first = _normal_tail(math.sqrt(2) * (FIRST_THRESHOLD * s - b - x / 2))
+    passes_last = _normal_tail((4 * (final_threshold * s - b) - x) / math.sqrt(2))
+    return (density * passes_first * passes_last) @ _LEGENDRE_WEIGHTS * width[..., 0] / 2
+
+
+def _normal_tail(z: np.ndarray) -> np.ndarray:
+    """Interpolate P(Z > z) for a standard normal Z."""
+    return np.interp(z, _GRID, _NORMAL_TAIL)

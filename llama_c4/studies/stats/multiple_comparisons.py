@@ -1,0 +1,119 @@
+"""Compare many configurations with the best one: simultaneous intervals, subset selection and selection bias.
+
+Each configuration (`recipe` in names) is run with one or more seeds, and the best has the lowest mean loss.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cache, cached_property
+from statistics import fmean
+from typing import Literal
+
+import numpy as np
+
+from llama_c4.studies.stats.distributions import (
+    build_scale_quadrature,
+    find_root,
+    t_quantile,
+    tukey_critical,
+    tukey_tail,
+)
+from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, select_non_diverged_recipes
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
+
+Verdict = Literal["shown", "equal", "undecided"]
+"""JSON values for significant, equivalent and inconclusive."""
+Rule = Literal["significance", "relevance"]
+
+
+@dataclass(frozen=True)
+class Contrast:
+    """A loss difference, adjusted for all pairwise comparisons (Tukey's method, as in Games-Howell).
+
+    The adjustment allows the reference configuration to be chosen after seeing the losses. With only two
+    configurations, it has no effect.
+
+    Attributes:
+        recipes: Number of configurations that are compared.
+    """
+
+    difference: Difference
+    recipes: int
+
+    @cached_property
+    def interval(self) -> tuple[float, float]:
+        """The simultaneous 95% confidence interval."""
+        half_width = tukey_critical(self.recipes, self.difference.freedom) * self.difference.error
+        return self.difference.mean - half_width, self.difference.mean + half_width
+
+    @cached_property
+    def p(self) -> float:
+        """The adjusted two-sided p-value."""
+        return tukey_tail(self.difference.t, self.recipes, self.difference.freedom)
+
+    def verdict(self, tie: float = DEFAULT_TIE_MARGIN, rule: Rule = "significance") -> Verdict:
+        """Classify the difference: significant if `interval` excludes 0, equivalent if it is within ±`tie`.
+
+        Args:
+            rule: Decides the case in which both hold. With `relevance`, the difference is equivalent. With
+                `significance`, it is significant, and the equivalence of only two configurations is judged by the 90%
+                interval (two one-sided tests).
+        """
+        is_significant = self.interval[0] > 0 or self.interval[1] < 0
+        if is_significant and rule == "significance":
+            return "shown"
+        bounds = self.difference.interval(0.9) if rule == "significance" and self.recipes == 2 else self.interval
+        return "equal" if max(map(abs, bounds)) <= tie else "shown" if is_significant else "undecided"
+
+
+def order_by_mean(losses: Losses) -> list[str]:
+    """List the configurations whose losses are all finite, lowest mean first."""
+    return sorted(select_non_diverged_recipes(losses), key=lambda name: fmean(losses[name].values()))
+
+
+def contrast_with_best(losses: Losses, seed_variance: SeedVariance | None) -> dict[str, Contrast]:
+    """Test each configuration whose losses are all finite against the best, omitting any that cannot be tested."""
+    names = order_by_mean(losses)
+    diffs = {name: compare_means(losses[names[0]], losses[name], seed_variance) for name in names[1:]}
+    return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
+
+
+def select_best_subset(losses: Losses, seed_variance: SeedVariance) -> list[str]:
+    """Select a subset that contains the true best configuration with 95% probability (Gupta), lowest mean first.
+
+    The subset can be smaller than the set of configurations whose `Contrast.interval` includes zero. Do not report
+    both, because they would appear to contradict each other.
+    """
+    excluded = set()
+    for name, contrast in contrast_with_best(losses, seed_variance).items():
+        diff = contrast.difference
+        if diff.t > max(gupta_critical(contrast.recipes, diff.freedom), t_quantile(0.975, diff.freedom)):
+            excluded.add(name)
+    return [name for name in order_by_mean(losses) if name not in excluded]
+
+
+@cache
+def gupta_critical(num_configs: int, df: float) -> float:
+    """Compute Dunnett's one-sided critical value: the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_df / df)."""
+    from scipy.special import ndtr
+
+    scales, weights = build_scale_quadrature(df, points=101)
+    z = np.linspace(-9, 9, 91)
+    density = np.exp(-(z**2) / 2)
+    density /= density.sum()
+
+    def excess_coverage(t: float) -> float:
+        return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (num_configs - 1) @ density) - 0.95
+
+    return find_root(excess_coverage, 1.0, 8 * t_quantile(0.975, df))
+
+
+def compute_selection_bias(num_configs: int, num_seeds: int, sd: float) -> float:
+    """Compute the selection bias: how far the lowest mean of equally good configurations is below their true loss."""
+    from scipy.special import ndtr
+
+    z = np.linspace(-9, 9, 3601)
+    expected_max = np.diff(ndtr(z) ** num_configs) @ (z[1:] + z[:-1]) / 2
+    return float(expected_max) * sd / math.sqrt(num_seeds)

@@ -1,0 +1,331 @@
+"""Estimate the optimum of a positive hyperparameter, such as the learning rate, with a confidence interval (CI).
+
+Near the best tested value, the loss is modelled as y = a + b u + c u² + q u³ with u = ln(x / best x), where x is the
+hyperparameter after the transform of a `Scale`. Real loss curves are asymmetric (q can be as large as c in published
+sweeps), so q is fitted too, under a prior N(0, c²) that dominates when data are scarce. The CI is the range in which
+the slope is not significantly different from zero.
+
+A cubic only approximates the real curve, and more seeds do not reduce that error. The variance of each mean loss
+therefore includes a lack-of-fit term (model discrepancy) that grows with the distance of that loss from the minimum
+loss.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+
+from llama_c4.studies.stats.distributions import t_quantile
+from llama_c4.studies.stats.multiple_comparisons import select_best_subset
+from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+
+FIT_WINDOW = 0.03
+"""Only values whose loss is within this many nats per token of the lowest loss are fitted."""
+MAX_GRID_RATIO = 2.0
+"""Largest ratio of neighbouring values for which a fit is reliable."""
+MIN_GRID_RATIO = math.sqrt(2)
+"""Smallest ratio of suggested values. Closer values are hard to distinguish."""
+LACK_OF_FIT = 0.3
+"""Standard deviation of the cubic's model error, as a fraction of (loss - minimum loss).
+
+Calibrated on the learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715).
+"""
+_MIN_SKEW = 0.01  # lower bound on the prior standard deviation of q
+_GRID_POINTS = 4001
+_RATIO_TOLERANCE = 1.001
+
+LossesByValue = Mapping[float, Mapping[Any, float]]
+"""Hyperparameter value → seed → final loss, in nats per token; not finite if the run diverged."""
+Bounds = tuple[float | None, float | None]
+"""A range of values. A bound is None if it is outside the tested range."""
+
+
+@dataclass(frozen=True)
+class Scale:
+    """The axis on which a hyperparameter is fitted: the loss curve is a polynomial in ln x(value).
+
+    Attributes:
+        x: An increasing map from the open interval (`low`, `high`) to positive numbers.
+        value: The inverse of `x`.
+        step: The grid step of a linear axis; None for other axes.
+    """
+
+    x: Callable[[float], float]
+    value: Callable[[float], float]
+    low: float = 0.0
+    high: float = math.inf
+    step: float | None = None
+
+    def __contains__(self, value: float) -> bool:
+        return self.low < value < self.high
+
+    @classmethod
+    def linear(cls, values: Sequence[float]) -> Scale:
+        """Build a linear axis on which the largest gap between the sorted `values` counts as a factor of 2."""
+        # The lower bound on the step keeps 2^steps finite on a very fine grid.
+        origin, gaps = values[0], [b - a for a, b in pairwise(values)]
+        step = max([*gaps, sum(gaps) / 100]) or 1.0
+        return cls(lambda v: 2 ** ((v - origin) / step), lambda x: origin + step * math.log2(x), -math.inf, step=step)
+
+
+LOG_SCALE = Scale(float, float)
+TIME_CONSTANT_SCALE = Scale(lambda decay: -1 / math.log(decay), lambda updates: math.exp(-1 / updates), high=1.0)
+"""The axis of a moving average's decay rate, such as beta2: the time constant -1 / ln(decay), in steps."""
+
+
+@dataclass(frozen=True)
+class Curve:
+    """A polynomial in u = ln(x / best).
+
+    Attributes:
+        best: The tested x with the lowest loss.
+        coefficients: a, b, c and, for a cubic, q in y = a + b u + c u² + q u³.
+        covariance: Covariance of the coefficients, inflated by misfit² if that exceeds 1.
+        misfit: √(χ² / degrees of freedom), above 1 if the residuals exceed the standard errors. None if the fit has no
+            residual degrees of freedom.
+    """
+
+    best: float
+    coefficients: np.ndarray
+    covariance: np.ndarray
+    misfit: float | None
+
+    @property
+    def curvature(self) -> float:
+        """The quadratic coefficient c, in standard errors."""
+        return float(self.coefficients[2] / math.sqrt(self.covariance[2, 2]))
+
+    def loss(self, x: np.ndarray) -> np.ndarray:
+        """Evaluate the fitted loss, in nats per token."""
+        return np.vander(np.log(x / self.best), len(self.coefficients), increasing=True) @ self.coefficients
+
+    def slope(self, x: np.ndarray) -> np.ndarray:
+        """Compute the slope dy/du, in standard errors."""
+        powers = np.arange(1, len(self.coefficients))
+        jacobian = powers * np.log(x / self.best)[:, None] ** (powers - 1)
+        variance = np.einsum("ni,ij,nj->n", jacobian, self.covariance[1:, 1:], jacobian)
+        return jacobian @ self.coefficients[1:] / np.sqrt(variance)
+
+
+def fit_polynomial(
+    x: Sequence[float], losses: Sequence[float], standard_errors: Sequence[float], *, skew: float = 0.0
+) -> Curve:
+    """Fit a quadratic or cubic to at least three losses by weighted least squares.
+
+    Args:
+        x: Positive hyperparameter values, after the transform of a `Scale`.
+        losses: Mean loss at each x.
+        standard_errors: Standard errors of the losses.
+        skew: Standard deviation of the prior on the cubic coefficient q; 0 fits a quadratic.
+    """
+    best = x[int(np.argmin(losses))]
+    design = (
+        np.vander(np.log(np.array(x) / best), 4 if skew else 3, increasing=True) / np.array(standard_errors)[:, None]
+    )
+    y = np.array(losses) / standard_errors
+    if skew:
+        design, y = np.vstack([design, [0, 0, 0, 1 / skew]]), np.append(y, 0)
+    inverse = np.linalg.pinv(design)  # the weights can span too many decades for the normal equations
+    covariance, coefficients, df = inverse @ inverse.T, inverse @ y, len(y) - design.shape[1]
+    misfit = math.sqrt(float(((y - design @ coefficients) ** 2).sum()) / df) if df else None
+    return Curve(best, coefficients, covariance * max(1.0, misfit or 1.0) ** 2, misfit)
+
+
+@dataclass(frozen=True)
+class FittedMinimum:
+    """A fitted curve and its minimum.
+
+    Attributes:
+        interval: 95% CI of the optimum.
+        plateau: Range in which the fitted loss is within `tie` (see `fit_optimum`) of the minimum.
+    """
+
+    curve: Curve
+    optimum: float
+    interval: Bounds
+    plateau: Bounds
+
+
+@dataclass(frozen=True)
+class OptimumFit:
+    """The estimated optimum of a hyperparameter.
+
+    Attributes:
+        best: The tested value with the lowest mean loss.
+        interval: 95% CI of the optimum. Without a fit, it covers all tested values that are not significantly worse
+            than the best, and extends to the next tested value on each side.
+        minimum: The fitted minimum; None if the values are too few or too far apart, or their losses too similar.
+        diverged: Value → (diverged runs, total runs), for values with a diverged run.
+        values_outside: Values to test next outside the tested range, on each side where the CI is unbounded. If the CI
+            is unbounded on both sides and no curve was fitted, the grid is extended only past an end that holds the
+            best value.
+        values_between: Values to test next if the optimum is bracketed but no curve could be fitted.
+    """
+
+    best: float
+    interval: Bounds
+    minimum: FittedMinimum | None
+    diverged: Mapping[float, tuple[int, int]]
+    values_outside: tuple[float, ...]
+    values_between: tuple[float, ...]
+
+
+def fit_optimum(
+    losses_by_value: LossesByValue,
+    seed_variance: SeedVariance | None,
+    *,
+    tie: float = DEFAULT_TIE_MARGIN,
+    scale: Scale = LOG_SCALE,
+) -> OptimumFit | None:
+    """Estimate the optimum of a hyperparameter.
+
+    Args:
+        losses_by_value: Losses of runs in which all other settings are equal.
+        seed_variance: If None, no curve is fitted and the value with the lowest mean is taken as best.
+        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
+        scale: The axis on which the curve is fitted.
+
+    Returns:
+        None if every value has a diverged run.
+    """
+    values = sorted(losses_by_value)
+    runs = {str(index): losses_by_value[value] for index, value in enumerate(values)}
+    means = {
+        int(index): math.fsum(seed_losses.values()) / len(seed_losses)
+        for index, seed_losses in select_non_diverged_recipes(runs).items()
+    }
+    if not means:
+        return None
+    best_index = min(means, key=means.__getitem__)
+    contenders = (
+        [best_index] if seed_variance is None else [int(index) for index in select_best_subset(runs, seed_variance)]
+    )
+    interval = _get_or_none(values, min(contenders) - 1), _get_or_none(values, max(contenders) + 1)
+    minimum = (
+        None if seed_variance is None else _fit_minimum(losses_by_value, means, best_index, seed_variance, tie, scale)
+    )
+    if minimum:
+        # The slope is imprecise at the ends of the fit, so a significantly worse value can give a tighter bound.
+        interval = _intersect_intervals(minimum, interval)
+        minimum = replace(minimum, interval=interval)
+    diverged = {
+        value: sum(not math.isfinite(loss) for loss in seed_losses.values())
+        for value, seed_losses in losses_by_value.items()
+    }
+    x = [scale.x(value) for value in values]
+    between = () if minimum or None in interval else _refine_grid(x[max(0, best_index - 1) : best_index + 2])
+    return OptimumFit(
+        best=values[best_index],
+        interval=interval,
+        minimum=minimum,
+        diverged={value: (count, len(losses_by_value[value])) for value, count in diverged.items() if count},
+        values_outside=tuple(
+            map(scale.value, _extend_grid(x, _find_open_sides(interval, best_index, len(x), is_flat=minimum is None)))
+        ),
+        values_between=tuple(map(scale.value, between)),
+    )
+
+
+def _intersect_intervals(minimum: FittedMinimum, bracket: Bounds) -> Bounds:
+    """Intersect a fit's CI with a bracket of tested values, ignoring any bound that would exclude the optimum."""
+    lows = [end for end in (minimum.interval[0], bracket[0]) if end is not None and end < minimum.optimum]
+    highs = [end for end in (minimum.interval[1], bracket[1]) if end is not None and end > minimum.optimum]
+    return max(lows, default=None), min(highs, default=None)
+
+
+def _get_or_none(values: Sequence[float], index: int) -> float | None:
+    return values[index] if 0 <= index < len(values) else None
+
+
+def _fit_minimum(
+    losses_by_value: LossesByValue,
+    means: Mapping[int, float],
+    best_index: int,
+    seed_variance: SeedVariance,
+    equivalence_margin: float,
+    scale: Scale,
+) -> FittedMinimum | None:
+    """Fit a cubic to the values near the best value; return None if they do not determine a minimum."""
+    first = last = best_index
+    while means.get(first - 1, math.inf) <= means[best_index] + FIT_WINDOW:
+        first -= 1
+    while means.get(last + 1, math.inf) <= means[best_index] + FIT_WINDOW:
+        last += 1
+    values = sorted(losses_by_value)
+    window = values[first : last + 1]
+    x = [scale.x(value) for value in window]
+    ratios = [b / a for a, b in pairwise(x) if b / a > _RATIO_TOLERANCE]  # near-duplicates do not constrain a curve
+    if len(ratios) < 2 or max(ratios) > MAX_GRID_RATIO * _RATIO_TOLERANCE:
+        return None
+    is_paired = seed_variance.has_seed_effect and all(
+        losses_by_value[value].keys() == losses_by_value[window[0]].keys() for value in window
+    )
+    variances = [
+        seed_variance.sigma**2 if is_paired else seed_variance.variance(losses_by_value[value].values()).value
+        for value in window
+    ]
+    if min(variances) == 0:
+        return None
+    errors = [
+        math.sqrt(variance / len(losses_by_value[value])) for variance, value in zip(variances, window, strict=True)
+    ]
+    losses = [means[index] for index in range(first, last + 1)]
+    df = seed_variance.freedom if is_paired else seed_variance.spread_freedom  # degrees of freedom
+    critical_t, parabola = t_quantile(0.975, df), fit_polynomial(x, losses, errors)
+    if parabola.curvature < critical_t:
+        return None
+    errors = [
+        math.hypot(error, LACK_OF_FIT * (loss - means[best_index])) for error, loss in zip(errors, losses, strict=True)
+    ]
+    curve = fit_polynomial(x, losses, errors, skew=max(float(parabola.coefficients[2]), _MIN_SKEW))
+    previous_value, next_value = _get_or_none(values, first - 1), _get_or_none(values, last + 1)
+    start, stop = (
+        x[0] if previous_value is None else scale.x(previous_value),
+        x[-1] if next_value is None else scale.x(next_value),
+    )
+    grid = np.geomspace(start, stop, _GRID_POINTS)
+    fitted_losses = curve.loss(grid)
+    lowest = int(np.argmin(fitted_losses))
+    if lowest in (0, _GRID_POINTS - 1):  # no interior minimum
+        return None
+
+    def find_range(is_inside: np.ndarray) -> Bounds:
+        outside = np.flatnonzero(~is_inside)
+        low, high = outside[outside < lowest], outside[outside > lowest]
+        return (
+            scale.value(float(grid[low[-1]])) if len(low) else previous_value,
+            scale.value(float(grid[high[0]])) if len(high) else next_value,
+        )
+
+    return FittedMinimum(
+        curve=curve,
+        optimum=scale.value(float(grid[lowest])),
+        interval=find_range(abs(curve.slope(grid)) <= critical_t),
+        plateau=find_range(fitted_losses <= fitted_losses[lowest] + equivalence_margin),
+    )
+
+
+def _find_open_sides(interval: Bounds, best_index: int, num_values: int, *, is_flat: bool) -> tuple[bool, bool]:
+    """Decide whether to extend the grid (below, above) the tested range."""
+    if is_flat and interval == (None, None):
+        return best_index == 0, best_index == num_values - 1
+    return interval[0] is None, interval[1] is None
+
+
+def _extend_grid(x: Sequence[float], is_open: tuple[bool, bool]) -> tuple[float, ...]:
+    """Suggest two values beyond each open side, with the local grid ratio clipped to the range that a fit needs."""
+    steps = [min(max(MIN_GRID_RATIO, b / a), MAX_GRID_RATIO) for a, b in pairwise(x)] or [MAX_GRID_RATIO]
+    below = (x[0] / steps[0] ** 2, x[0] / steps[0]) if is_open[0] else ()
+    above = (x[-1] * steps[-1], x[-1] * steps[-1] ** 2) if is_open[1] else ()
+    return *below, *above
+
+
+def _refine_grid(x: Sequence[float]) -> tuple[float, ...]:
+    """Suggest the geometric midpoints of neighbouring values that are far enough apart."""
+    return tuple(math.sqrt(a * b) for a, b in pairwise(x) if b / a > MIN_GRID_RATIO * _RATIO_TOLERANCE)

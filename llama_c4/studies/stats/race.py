@@ -1,0 +1,141 @@
+"""Race configurations: give more seeds to any that may be among the best, and eliminate the clearly worse ones.
+
+This is the sequential selection procedure of Kim and Nelson (2001), with the seed variance pooled over all
+configurations. Each of k configurations has losses for the same n seeds, and the goal is to select the best m. In each
+elimination round, j beats i if mean_i - mean_j > W(n), and i is eliminated once m configurations beat it:
+
+    W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)
+    h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)
+
+    tie    indifference zone: smaller loss differences need not be resolved
+    risk   allowed probability of eliminating one of the true best m
+    f      degrees of freedom of the pooled standard deviation sigma
+    s2     variance of the difference between a run of i and a run of j in the first round; at least 2 sigma²
+
+If the true best m are better than the rest by `tie`, each survives with probability at least 1 - risk. That bound
+covers only elimination. `race_risk.py` also accounts for the final cut to a fixed number of configurations.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
+
+DEFAULT_RISK = 0.05
+"""Default probability of eliminating a true best configuration."""
+
+
+@dataclass(frozen=True)
+class Elimination:
+    """The reason for a configuration's elimination. The field names are JSON keys.
+
+    Attributes:
+        by: The configurations that beat it, best first.
+        behind: Its mean loss minus the mean loss of the worst configuration in `by`, in nats per token.
+        needed: The elimination margin W(n) that `behind` exceeded.
+    """
+
+    by: tuple[str, ...]
+    behind: float
+    needed: float
+
+
+@dataclass(frozen=True)
+class Race:
+    """The parameters of a race, which are fixed in the first elimination round.
+
+    Attributes:
+        top: m, the number of configurations to select.
+        tie: Indifference zone: smaller differences need not be resolved. In nats per token.
+        risk: Allowed probability of eliminating a true best configuration.
+        noise: The seed variance.
+        initial_losses: The losses in the first round, all finite.
+    """
+
+    top: int
+    tie: float
+    risk: float
+    noise: SeedVariance
+    initial_losses: Losses
+
+    @classmethod
+    def begin(
+        cls, initial_losses: Losses, *, top: int, tie: float, risk: float, noise: SeedVariance | None = None
+    ) -> Race:
+        """Start a race of configurations that share at least two seeds. The class docstring describes the arguments.
+
+        If `noise` (a seed variance from other runs) is None, the variance is pooled over all configurations or, if
+        their variances differ significantly, only over the configurations near the best.
+        """
+        estimate = noise or estimate_pooled_variance(initial_losses, near=math.inf)
+        if noise is None and _fails_levene(initial_losses):
+            estimate = estimate_pooled_variance(initial_losses)
+        assert estimate is not None
+        return cls(top, tie, risk, estimate, initial_losses)
+
+    @property
+    def h2(self) -> float:
+        """The Kim-Nelson constant h² of this race."""
+        return compute_h2(len(self.initial_losses), self.top, self.noise.freedom, self.risk)
+
+    def pooled_margin(self, num_seeds: int) -> float:
+        """Compute the elimination margin W(n) for n = `num_seeds`, using the pooled variance."""
+        return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, num_seeds))
+
+    def eliminate(self, losses: Losses) -> dict[str, Elimination]:
+        """Run an elimination round and return the eliminated configurations.
+
+        Args:
+            losses: Losses of the surviving configurations, all finite and with the same seeds.
+        """
+        means = {name: math.fsum(runs.values()) / len(runs) for name, runs in losses.items()}
+        names = sorted(losses, key=means.__getitem__)
+        sorted_means = np.array([means[name] for name in names])
+        initial = np.array(
+            [[self.initial_losses[name][seed] for seed in self.initial_losses[names[0]]] for name in names]
+        )
+        pair_variance = np.var(initial[:, None] - initial, axis=2, ddof=1)
+        gaps = sorted_means[:, None] - sorted_means
+        variance = np.maximum(2 * self.noise.sigma**2, pair_variance)
+        margins = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
+        eliminated = {}
+        for index, name in enumerate(names):
+            better = np.flatnonzero(gaps[index] > margins[index])
+            if len(better) >= self.top:
+                deciding_pair = index, better[-1]
+                eliminated[name] = Elimination(
+                    tuple(names[other] for other in better), float(gaps[deciding_pair]), float(margins[deciding_pair])
+                )
+        return eliminated
+
+
+def _fails_levene(losses: Losses) -> bool:
+    """Check whether the configurations' variances differ, by Levene's test at the 1% level.
+
+    Do not switch to another test: that would change the decisions of multi-stage sweeps that are already submitted.
+    """
+    from scipy.stats import levene
+
+    residuals = [np.array(list(runs.values())) - fmean(runs.values()) for runs in losses.values()]
+    with np.errstate(divide="ignore", invalid="ignore"):
+        result = levene(*residuals, center="mean")
+    return bool(math.isfinite(result.statistic) and result.pvalue < 0.01)
+
+
+def elimination_margin(h2: float, variance: Any, indifference_zone: float, num_seeds: int) -> Any:
+    """Compute W(n) from the variance of the difference of two runs, a number or an array."""
+    return np.maximum(0, h2 * variance / (2 * indifference_zone * num_seeds) - indifference_zone / 2)
+
+
+def compute_h2(num_configs: int, num_best: int, df: float, risk: float) -> float:
+    """Compute the Kim-Nelson constant h² (see the module docstring); 0 if no configuration needs to be eliminated."""
+    if num_configs <= num_best:
+        return 0.0
+    log_term = 2 * math.log(num_best * (num_configs - num_best) / (2 * risk))
+    return log_term if math.isinf(df) else df * math.expm1(log_term / df)

@@ -1,0 +1,239 @@
+"""Estimate the variance of the final loss across seeds, sharing information between configurations.
+
+In names, `noise` means this seed variance, and `recipe` means a configuration apart from its seeds. With configuration
+i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token. `estimate_moderated_variance`
+gives each configuration a separate variance, shrunk towards a robust prior. `estimate_pooled_variance` assumes that all
+variances are equal.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from llama_c4.studies.stats.distributions import f_tail, t_quantile
+
+Losses = Mapping[str, Mapping[Any, float]]
+"""Configuration → seed → final loss, nats per token; not finite if the run diverged."""
+
+NEAR_BEST_MARGIN = 0.05
+"""Variance estimates prefer configurations within this many nats of the best, because unstable configurations vary
+more.
+"""
+PRIOR_DF = 4
+"""Weight of the prior in a moderated variance, in degrees of freedom."""
+MIN_REFERENCE_DF = 8
+"""Configurations beyond `NEAR_BEST_MARGIN` are added to the prior until it has this many degrees of freedom."""
+PRETEST_LEVEL = 0.01
+"""Significance level of the tests for a seed effect and for unequal variances."""
+
+
+class Variance(NamedTuple):
+    """The estimated variance of one observation, in nats², and its degrees of freedom."""
+
+    value: float
+    df: float
+
+
+@dataclass(frozen=True)
+class SeedVariance:
+    """The variation of the final loss across seeds. The field names are JSON keys.
+
+    Attributes:
+        sigma: Residual standard deviation (sd) after removing the configuration and seed effects.
+        freedom: Degrees of freedom of `sigma`.
+        spread: The sd across seeds, including the seed effect: the prior sd if `is_moderated`, else the pooled sd.
+        spread_freedom: Degrees of freedom of `spread`.
+        seed_ratio: F statistic of the seed effect; NaN if the configurations share too few seeds.
+        share: Fraction of the variance that the seed explains (intraclass correlation).
+        recipes: Number of configurations in the estimate.
+        is_uneven: Whether the configurations' variances differ (Bartlett's test at `PRETEST_LEVEL`).
+        is_moderated: Whether `spread` is a prior for per-configuration variances rather than the sd of every
+            configuration.
+    """
+
+    sigma: float
+    freedom: float
+    spread: float
+    spread_freedom: float
+    seed_ratio: float = math.nan
+    share: float = 0.0
+    recipes: int = 1
+    is_uneven: bool = False
+    is_moderated: bool = False
+
+    @classmethod
+    def from_sd(cls, sigma: float, df: float = math.inf) -> SeedVariance:
+        """Wrap an sd that was measured elsewhere and applies to every configuration."""
+        return cls(sigma, df, sigma, df)
+
+    @property
+    def has_reliable_sigma(self) -> bool:
+        """Whether `sigma` has enough degrees of freedom to be useful."""
+        return self.freedom >= 4
+
+    @property
+    def has_seed_effect(self) -> bool:
+        """Whether runs with the same seed are clearly correlated (F-test at `PRETEST_LEVEL`)."""
+        if not self.has_reliable_sigma or math.isnan(self.seed_ratio):
+            return False
+        return f_tail(self.seed_ratio, self.spread_freedom - self.freedom, self.freedom) < PRETEST_LEVEL
+
+    @property
+    def independent_sd(self) -> float:
+        """The sd of the component of a loss that is independent of other runs with the same seed."""
+        return self.sigma if self.has_seed_effect else self.spread
+
+    def variance(self, losses: Collection[float]) -> Variance:
+        """Estimate the variance across seeds of the configuration with these losses (one or more, all finite)."""
+        shared = Variance(self.spread**2, self.spread_freedom)
+        return moderate(sample_variance(losses), shared) if self.is_moderated else shared
+
+    def half_width(self, num_seeds: int) -> float:
+        """Compute the half-width of the 95% confidence interval of a mean over `num_seeds` runs with sd `spread`."""
+        return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(num_seeds)
+
+
+def select_non_diverged_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
+    """Select the configurations whose runs all have a finite loss."""
+    return {name: dict(runs) for name, runs in losses.items() if runs and all(map(math.isfinite, runs.values()))}
+
+
+def sample_variance(values: Collection[float]) -> Variance:
+    """Compute the unbiased variance; a single value gives 0 with 0 degrees of freedom."""
+    mean, df = fmean(values), len(values) - 1
+    return Variance(math.fsum((value - mean) ** 2 for value in values) / max(df, 1), df)
+
+
+def moderate(sample: Variance, prior: Variance) -> Variance:
+    """Shrink a sample variance s² with f degrees of freedom (df) towards a prior v0, but only upwards.
+
+    v = max(s², (4 v0 + f s²) / (4 + f)), with df = max(f, min(4 + f, df of v0)). Unlike the usual empirical Bayes
+    estimate, v is never below s², because an unstable configuration really is noisier.
+    """
+    shrunk = (PRIOR_DF * prior.value + sample.df * sample.value) / (PRIOR_DF + sample.df)
+    return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
+
+
+def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
+    """Estimate the prior for the per-configuration variances of `SeedVariance.variance`. Call this once per model size.
+
+    The prior is estimated from reference configurations. Among the configurations with several seeds, these are all
+    configurations within `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of
+    freedom, the next-best configuration is added, unless it is significantly noisier.
+
+    The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable
+    configuration cannot inflate it. With only one or two reference configurations, the prior is their pooled variance.
+
+    Returns:
+        None if no configuration has only finite losses, at least two of which differ.
+    """
+    replicated = [runs for runs in select_non_diverged_recipes(losses).values() if len(set(runs.values())) > 1]
+    if not replicated:
+        return None
+    from scipy.special import chdtri
+
+    replicated.sort(key=lambda runs: fmean(runs.values()))
+    cutoff = fmean(replicated[0].values()) + NEAR_BEST_MARGIN
+    reference, total_squares, total_df = [], 0.0, 0.0
+    for runs in replicated:
+        variance, df = sample_variance(runs.values())
+        if fmean(runs.values()) > cutoff:
+            if total_df >= MIN_REFERENCE_DF:
+                break
+            # In a small sweep, unstable configurations can be the majority and would dominate the median.
+            if f_tail(variance * total_df / total_squares, df, total_df) < PRETEST_LEVEL:
+                continue
+        reference.append(runs)
+        total_squares, total_df = total_squares + variance * df, total_df + df
+    noise = replace(_fit_anova(reference), is_moderated=True)
+    if len(reference) < 3:
+        return noise
+    variances, dfs = np.array([sample_variance(runs.values()) for runs in reference]).T
+    prior = np.median(np.repeat(variances * dfs / chdtri(dfs, 0.5), dfs.astype(int)))
+    return replace(noise, spread=math.sqrt(prior))
+
+
+def estimate_pooled_variance(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> SeedVariance | None:
+    """Pool the variance of the configurations that have only finite losses and are within `near` nats of the best.
+
+    Returns:
+        None if none of them has two seeds.
+    """
+    means = {name: fmean(runs.values()) for name, runs in select_non_diverged_recipes(losses).items()}
+    cutoff = min(means.values(), default=0.0) + near
+    reference = [losses[name] for name, mean in means.items() if mean <= cutoff and len(losses[name]) > 1]
+    return _fit_anova(reference) if reference else None
+
+
+def pool_reported_sds(
+    recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN
+) -> SeedVariance | None:
+    """Pool the variance like `estimate_pooled_variance`, from the (mean, sd, number of seeds) of each configuration."""
+    replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
+    if not replicated:
+        return None
+    cutoff = min(replicated)[0] + near
+    reference = [(sd, df) for mean, sd, df in replicated if mean <= cutoff]
+    total_df = sum(df for _, df in reference)
+    noise = SeedVariance.from_sd(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
+    return replace(noise, recipes=len(reference))
+
+
+def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
+    """Fit the additive two-way ANOVA of configuration and seed, in memory linear in the number of runs N."""
+    from scipy.sparse import csr_matrix
+    from scipy.sparse.csgraph import connected_components
+    from scipy.sparse.linalg import LinearOperator, lsqr
+
+    index_by_seed: dict[Any, int] = {}
+    counts = np.array([len(runs) for runs in recipes])
+    recipe_index = np.repeat(np.arange(len(recipes)), counts)  # [N]
+    seed_index = np.array(
+        [index_by_seed.setdefault(seed, len(index_by_seed)) for runs in recipes for seed in runs]
+    )  # [N]
+
+    def center(values: np.ndarray) -> np.ndarray:
+        return values - (np.bincount(recipe_index, values) / counts)[recipe_index]
+
+    y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
+    within_squares, within_df = float(y @ y), len(y) - len(recipes)
+    noise = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
+    noise = replace(noise, recipes=len(recipes), is_uneven=_variances_differ(recipes))
+
+    # Each connected set of configurations and seeds has one seed effect that is not identifiable.
+    num_nodes = len(recipes) + len(index_by_seed)
+    graph = csr_matrix((np.ones(len(y)), (recipe_index, len(recipes) + seed_index)), shape=(num_nodes, num_nodes))
+    seed_df = len(index_by_seed) - int(connected_components(graph, directed=False, return_labels=False))
+    if seed_df == within_df:
+        return noise
+    design = LinearOperator(
+        (len(y), len(index_by_seed)),
+        matvec=lambda effects: center(effects[seed_index]),
+        rmatvec=lambda values: np.bincount(seed_index, center(values)),
+        dtype=float,
+    )
+    residuals = y - design @ lsqr(design, y, atol=1e-12, btol=1e-12)[0]
+    residual_squares, residual_df = float(residuals @ residuals), within_df - seed_df
+    variance, seed_mean_square = residual_squares / residual_df, max(0.0, within_squares - residual_squares) / seed_df
+    seed_effect_variance = max(0.0, (seed_mean_square - variance) / (len(y) / len(index_by_seed)))
+    return replace(
+        noise,
+        sigma=math.sqrt(variance),
+        freedom=residual_df,
+        seed_ratio=seed_mean_square / variance if variance else math.inf,
+        share=seed_effect_variance / (seed_effect_variance + variance) if seed_effect_variance else 0.0,
+    )
+
+
+def _variances_differ(recipes: Sequence[Mapping[Any, float]]) -> bool:
+    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per configuration."""
+    from scipy.stats import bartlett
+
+    samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
+    return len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)

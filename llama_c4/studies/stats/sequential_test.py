@@ -1,0 +1,300 @@
+"""Sequential tests of up to 100 changes against a baseline, with a family-wise error rate of 5%.
+
+A "change" is a variant of the baseline configuration, trained on several seeds. Its "gain" is the baseline's loss minus
+the variant's loss. Each change gets two one-sided tests of its gain, which split the error rate equally:
+
+* A paired t-test on the seeds shared with the baseline, Bonferroni-corrected. It is the stronger test if a seed shifts
+  the losses of the baseline and the change alike. That correlation depends on the change, so the variance of the
+  paired differences is never borrowed from other changes.
+* An unpaired test on all runs. By default a change has only four runs, too few to estimate its variance, so this is
+  Dunnett's many-to-one test, which assumes that the change has the baseline's variance. If the user asks for extra
+  confirmation seeds, it is a Bonferroni-corrected Welch's t-test instead.
+
+With confirmation seeds, the gain must also be significant in a separate test on only those seeds.
+
+A change can be accepted only after all its runs have finished. Interim analyses can only drop it, and the critical
+values do not rely on them (non-binding futility stopping), so the error rate holds however many runs finish between two
+analyses.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from statistics import fmean
+
+import numpy as np
+
+from llama_c4.studies.stats.distributions import build_scale_quadrature, t_quantile
+from llama_c4.studies.stats.legacy_sequential_test import LegacyRule, Verdict
+
+CONFIRMATION_ALPHA = 0.01
+EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
+"""A change continues only while its interim p-value is below these levels: EARLY in the first half of its runs, then
+LATE.
+"""
+MIN_GAIN_IN_SDS = 0.01
+"""Smallest gain that a paired test accepts, in standard deviations across seeds.
+
+Without this floor, a paired test could accept floating-point rounding differences as gains.
+"""
+
+
+@dataclass(frozen=True)
+class GainTest:
+    """A one-sided t-test of the hypothesis that a change does not lower the loss.
+
+    Attributes:
+        runs: Number of the change's runs that the test uses.
+        gain: Baseline loss minus the loss of the change, in nats per token.
+        error: Standard error of the gain.
+        alpha: Significance level.
+        min_gain: Smaller gains fail regardless of their p-value.
+    """
+
+    name: str
+    runs: int
+    gain: float
+    error: float
+    df: float
+    alpha: float
+    min_gain: float = 0.0
+
+    @property
+    def t(self) -> float:
+        return self.gain / self.error
+
+    @property
+    def p(self) -> float:
+        return _upper_tail(self.t, self.df)
+
+    @property
+    def passed(self) -> bool:
+        return self.gain > self.min_gain and self.p < self.alpha
+
+    @property
+    def critical_gain(self) -> float:
+        """The gain above which the test passes."""
+        return max(self.min_gain, t_quantile(1 - self.alpha, self.df) * self.error)
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """The two-sided 95% confidence interval of the gain, not adjusted for selection or early stopping."""
+        half_width = t_quantile(0.975, self.df) * self.error
+        return self.gain - half_width, self.gain + half_width
+
+
+@dataclass(frozen=True)
+class Decision:
+    """The verdict on a change.
+
+    Attributes:
+        runs: Number of runs analyzed; 0 before the first analysis.
+        missing_runs: Number of additional runs required before the next analysis.
+        test: The deciding test on these runs.
+        confirmation: The deciding test on the confirmation seeds, once all have finished.
+    """
+
+    verdict: Verdict
+    runs: int = 0
+    missing_runs: int = 0
+    test: GainTest | None = None
+    confirmation: GainTest | None = None
+
+
+@dataclass(frozen=True)
+class SequentialRule:
+    """The tests of changes against one baseline. The field names are keys in trials.json.
+
+    Attributes:
+        baseline: Seed → final loss, in nats per token.
+        noise: Standard deviation of the baseline's loss across seeds.
+        freedom: Degrees of freedom of `noise`.
+        most_runs: Maximum runs per change, not counting confirmation seeds; a multiple of 4.
+        confirm: Number of confirmation seeds; 0 for none.
+        paired_alpha: Significance level of the final paired test.
+        unpaired_alpha: Significance level of the final unpaired test.
+    """
+
+    baseline: dict[str, float]
+    noise: float
+    freedom: float
+    most_runs: int
+    confirm: int
+    paired_alpha: float
+    unpaired_alpha: float
+
+    @classmethod
+    def plan(
+        cls,
+        baseline: Mapping[str, float],
+        noise: float,
+        freedom: float,
+        *,
+        most_runs: int,
+        confirm: int,
+        changes: int,
+        risk: float,
+    ) -> SequentialRule:
+        """Choose significance levels so that the family-wise error rate over `changes` tests is at most `risk`.
+
+        The class docstring describes the other arguments.
+        """
+        paired_alpha = unpaired_alpha = risk / 2 / changes
+        if not confirm:
+            correlation = most_runs / (most_runs + len(baseline))
+            unpaired_alpha = dunnett_alpha(risk / 2, changes, correlation, freedom)
+        return cls(dict(baseline), noise, freedom, most_runs, confirm, paired_alpha, unpaired_alpha)
+
+    @property
+    def mean(self) -> float:
+        """The baseline's mean loss."""
+        return fmean(self.baseline.values())
+
+    @property
+    def runs(self) -> int:
+        """The number of baseline runs."""
+        return len(self.baseline)
+
+    @property
+    def total_runs(self) -> int:
+        """The number of runs that a change needs to be accepted."""
+        return self.most_runs + self.confirm
+
+    @property
+    def half_power_gain(self) -> float:
+        """The gain that the final unpaired test detects with about 50% power, given equal variances."""
+        baseline_mean_variance, change_mean_variance = self.noise**2 / self.runs, self.noise**2 / self.total_runs
+        df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm else self.freedom
+        return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(baseline_mean_variance + change_mean_variance)
+
+    def risk_spent(self, num_changes: int) -> float:
+        """Bound the probability of any false positive among `num_changes` ineffective changes."""
+        if self.confirm:
+            return num_changes * (self.paired_alpha + self.unpaired_alpha)
+        correlation = self.most_runs / (self.most_runs + self.runs)
+        return num_changes * self.paired_alpha + dunnett_risk(
+            self.unpaired_alpha, num_changes, correlation, self.freedom
+        )
+
+    def decide(self, losses: Mapping[str, float]) -> Decision:
+        """Judge a change by all its finished runs.
+
+        Args:
+            losses: Seed → final loss. Entries after the first `most_runs` are the confirmation seeds.
+        """
+        num_runs, runs_at_first_analysis = len(losses), self.most_runs // 4
+        if num_runs < runs_at_first_analysis:
+            return Decision("again", missing_runs=runs_at_first_analysis - num_runs)
+        if num_runs < self.total_runs:
+            alpha = EARLY_FUTILITY if 2 * num_runs <= self.most_runs else LATE_FUTILITY
+            paired = self._paired_test(losses, alpha) or self._single_pair_test(losses)
+            test = _select_stronger_test(paired, self._pooled_test(losses, alpha, "two-sample t-test"))
+            return Decision("again", num_runs, 1, test) if test.passed else Decision("drop", num_runs, 0, test)
+        paired = self._paired_test(losses, self.paired_alpha)
+        if not self.confirm:
+            # Runs beyond `most_runs` raise the correlation between changes, which only lowers the family-wise error.
+            test = _select_stronger_test(paired, self._pooled_test(losses, self.unpaired_alpha, "Dunnett's test"))
+            return Decision("keep" if test.passed else "drop", num_runs, 0, test)
+        test = _select_stronger_test(paired, self._welch_test(losses, self.unpaired_alpha))
+        confirmation_losses = dict(list(losses.items())[self.most_runs :])
+        confirmation = _select_stronger_test(
+            self._paired_test(confirmation_losses, CONFIRMATION_ALPHA),
+            self._welch_test(confirmation_losses, CONFIRMATION_ALPHA),
+        )
+        return Decision("keep" if test.passed and confirmation.passed else "drop", num_runs, 0, test, confirmation)
+
+    def _paired_gains(self, losses: Mapping[str, float]) -> list[float]:
+        return [self.baseline[seed] - loss for seed, loss in losses.items() if seed in self.baseline]
+
+    def _paired_test(self, losses: Mapping[str, float], alpha: float) -> GainTest | None:
+        gains = self._paired_gains(losses)
+        if len(gains) < 2:
+            return None
+        # Identical differences are known only to the float32 precision of a loss.
+        error = max(math.sqrt(_sample_variance(gains) / len(gains)), 2.0**-23)
+        return GainTest(
+            "paired t-test", len(gains), fmean(gains), error, len(gains) - 1, alpha, MIN_GAIN_IN_SDS * self.noise
+        )
+
+    def _single_pair_test(self, losses: Mapping[str, float]) -> GainTest | None:
+        """Test a change's first run against the baseline run with the same seed. Any non-negligible gain passes."""
+        gains = self._paired_gains(losses)
+        if not gains or len(losses) > 1:
+            return None
+        error = math.sqrt(2) * self.noise
+        return GainTest("t-test of one pair", 1, gains[0], error, self.freedom, 0.5, MIN_GAIN_IN_SDS * self.noise)
+
+    def _pooled_test(self, losses: Mapping[str, float], alpha: float, name: str) -> GainTest:
+        error = self.noise * math.sqrt(1 / len(losses) + 1 / self.runs)
+        return GainTest(name, len(losses), self.mean - fmean(losses.values()), error, self.freedom, alpha)
+
+    def _welch_test(self, losses: Mapping[str, float], alpha: float) -> GainTest:
+        runs = len(losses)
+        change_mean_variance = _sample_variance(losses.values()) / runs
+        error, df = (
+            math.sqrt(self.noise**2 / self.runs + change_mean_variance),
+            self._welch_df(change_mean_variance, runs),
+        )
+        return GainTest("Welch's t-test", runs, self.mean - fmean(losses.values()), error, df, alpha)
+
+    def _welch_df(self, change_mean_variance: float, runs: int) -> float:
+        """Compute the Welch-Satterthwaite degrees of freedom from the variance of the change's mean."""
+        baseline_mean_variance = self.noise**2 / self.runs
+        denominator = baseline_mean_variance**2 / self.freedom + change_mean_variance**2 / (runs - 1)
+        return (baseline_mean_variance + change_mean_variance) ** 2 / denominator if denominator else math.inf
+
+
+def decide_unpaired(rule: LegacyRule, losses: Sequence[float]) -> Decision:
+    """Apply the legacy unpaired rule from an older trials.json, and express its threshold as an equivalent t-test."""
+    judgement, test = rule.judge(losses), None
+    if judgement.runs:
+        error = rule.noise * math.sqrt(1 / judgement.runs + 1 / rule.runs)
+        alpha = _upper_tail(judgement.critical_gain / error, rule.freedom)
+        test = GainTest("two-sample t-test", judgement.runs, judgement.gain, error, rule.freedom, alpha)
+    return Decision(judgement.verdict, judgement.runs, judgement.missing_runs, test)
+
+
+def dunnett_risk(alpha: float, num_changes: int, correlation: float, df: float) -> float:
+    """Compute the family-wise error rate of one-sided t-tests at level `alpha` that share a baseline.
+
+    1 - E[Φ((t S - √r Z) / √(1 - r))^n], with n changes, t the critical value, Z the standardized error of the
+    baseline's mean, S² ~ χ²(df) / df and r the correlation of two test statistics.
+    """
+    from scipy.special import log_ndtr
+
+    scales, scale_weights = build_scale_quadrature(df, points=201)
+    z = np.linspace(-8, 8, 161)
+    weights = np.exp(-(z**2) / 2)
+    margin = t_quantile(1 - alpha, df) * scales[:, None] - math.sqrt(correlation) * z  # [S, Z]
+    any_passes = -np.expm1(num_changes * log_ndtr(margin / math.sqrt(1 - correlation)))
+    return float(scale_weights @ any_passes @ weights / weights.sum())
+
+
+@cache
+def dunnett_alpha(risk: float, num_changes: int, correlation: float, df: float) -> float:
+    """Find the per-test significance level at which `dunnett_risk` equals `risk`."""
+    from scipy.optimize import brentq
+
+    def excess(alpha: float) -> float:
+        return dunnett_risk(alpha, num_changes, correlation, df) - risk
+
+    return float(brentq(excess, risk / num_changes / 10, 0.5, xtol=1e-15))
+
+
+def _select_stronger_test(paired: GainTest | None, unpaired: GainTest) -> GainTest:
+    """Return the test that passed. If both or neither passed, return the test with the smaller critical gain."""
+    return min(filter(None, (paired, unpaired)), key=lambda test: (not test.passed, test.critical_gain))
+
+
+def _sample_variance(values: Collection[float]) -> float:
+    mean = fmean(values)
+    return math.fsum((value - mean) ** 2 for value in values) / (len(values) - 1)
+
+
+def _upper_tail(t: float, df: float) -> float:
+    from scipy.special import stdtr
+
+    return float(stdtr(df, -t))

@@ -1,0 +1,1 @@
+"""Programs that measure and test the library. Training does not depend on them."""

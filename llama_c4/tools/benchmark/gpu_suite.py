@@ -1,0 +1,316 @@
+"""Run all GPU checks in under ten minutes: numerical parity, throughput and autotuning.
+
+    python -m llama_c4.tools.benchmark.gpu_suite
+
+The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. If
+it finds two GPUs, it also checks that two ranks train like one process (`benchmark.two_ranks`).
+It spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
+random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
+Results are saved after every step: training runs in the --records file, and other commands' output in text files. A
+Markdown summary for the docs is updated at the same time.
+
+`--trial` is a smoke test with a tiny model on the CPU. It skips tuning, and its numbers are meaningless.
+
+Exit codes: 0 on success, 1 if a step failed or has no result, 2 if there is no GPU, 130 after Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import date
+from pathlib import Path
+from typing import Any, final
+
+import torch
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import TrainingError
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import append_json_line, write_text
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.tools.profiling.interleave import Result
+from llama_c4.tools.profiling.measure import measure_runs
+from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tools.profiling.records import BENCHMARKS_FILE, check_output_writable
+
+logger = get_logger(__name__)
+
+FULL_PROTOCOL = TimingProtocol(warmup=20, windows=3, updates=50, use_real_data=False, limit_seconds=180)
+TRIAL_PROTOCOL = TimingProtocol(warmup=2, windows=1, updates=1, use_real_data=False, limit_seconds=180)
+ACCUMULATION_OVERRIDES = {
+    "model.context_length": 512,
+    "training.batch_tokens": 11 * 4 * 512,
+    "training.micro_batch_size": 4,
+}
+PACKED_OVERRIDES: dict[str, str | int] = {"topology": "packed4_awc", "training.batch_tokens": 128 * 1024}
+RUN_OVERRIDES: Mapping[str, Mapping[str, str | int]] = {
+    "20m": {"training.batch_tokens": 128 * 1024, "training.micro_batch_size": 128},
+    "packed-4": {**PACKED_OVERRIDES, "training.micro_batch_size": 32},
+    "accumulation-graph": {**ACCUMULATION_OVERRIDES, "runtime.cuda_graph": "true"},
+    "accumulation": {**ACCUMULATION_OVERRIDES, "runtime.cuda_graph": "false"},
+    "90m": {"model": "90m", "training.batch_tokens": 32 * 1024, "training.micro_batch_size": 32},
+    "packed-8": {**PACKED_OVERRIDES, "topology.num_workers": 8, "training.micro_batch_size": 16},
+}
+"""Overrides of each run, on top of the defaults in `build_run_overrides`. The most important runs come first."""
+COMMANDS = {
+    "parity": "llama_c4 parity --skip transformers",
+    "two-ranks": "llama_c4.tools.benchmark.two_ranks",
+    "output-head": "llama_c4.tools.benchmark.output_head",
+    "tuner": "llama_c4 benchmark model=20m runtime=gpu training.micro_batch_size=128 runtime.compile=true --tune "
+    "--warmup 10 --updates 20 --budget-minutes {minutes:.1f}",
+}
+"""Module and arguments of each step that is a separate command."""
+TRIAL_ARGS = {
+    "parity": "--skip compiled runtime.device=cpu runtime.threads=1",
+    "two-ranks": "--device cpu --cases sync-adamw sync-muon packed-awc",
+    "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
+}
+SUITE_STEPS = ("parity", *RUN_OVERRIDES, "two-ranks", "output-head", "tuner")
+Results = Mapping[str, Result]
+
+
+@final
+@dataclass(frozen=True)
+class Goal:
+    """A performance goal.
+
+    Attributes:
+        label: Name and unit.
+        value: Extracts the value from the results. Raises KeyError if a required run is missing.
+        bound: Threshold to meet.
+        is_lower_bound: True if the value must be at least `bound`, False if at most.
+        format_spec: Format of the value.
+        published: Best value published for the reference system (WangZesen/tiny-llm), on a GH200.
+    """
+
+    label: str
+    value: Callable[[Results], float | None]
+    bound: float
+    is_lower_bound: bool
+    format_spec: str = ",.0f"
+    published: float | None = None
+
+    def format_row(self, measured: Results, *, is_trial: bool) -> str:
+        """Format a Markdown row: label, value, goal, verdict and the published value."""
+        value = None
+        with suppress(KeyError):
+            value = self.value(measured)
+        value_text, verdict = "–", "not measured"
+        if value is not None:
+            is_reached = value >= self.bound if self.is_lower_bound else value <= self.bound
+            value_text, verdict = (
+                format(value, self.format_spec),
+                "trial" if is_trial else "reached" if is_reached else "missed",
+            )
+        goal_text = f"{'≥' if self.is_lower_bound else '≤'} {self.bound:{self.format_spec}}"
+        published_text = "" if self.published is None else format(self.published, self.format_spec)
+        return f"| {self.label:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
+
+
+def _build_throughput_getter(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
+    """Build a getter for a run's throughput in tokens per second, or relative to a baseline run."""
+    return lambda results: (
+        results[run]["targets_per_second"] / (results[baseline]["targets_per_second"] if baseline else 1)
+    )
+
+
+def _compute_cuda_graph_loss_error(results: Results) -> float:
+    """Compute the largest relative difference between the losses with and without a CUDA graph."""
+    pairs = zip(results["accumulation-graph"]["losses"], results["accumulation"]["losses"], strict=True)
+    return max(abs(with_graph / without - 1) for with_graph, without in pairs)
+
+
+def _build_max_getter(key: str) -> Callable[[Results], float | None]:
+    """Build a getter for the maximum of `key` over all runs that report it."""
+    return lambda results: max((run[key] for run in results.values() if run.get(key) is not None), default=None)
+
+
+GOALS = (
+    Goal(
+        "20m, 128 × 1024 targets per update: targets/s", _build_throughput_getter("20m"), 1.9e6, True, published=1.842e6
+    ),
+    Goal("20m, peak memory: GiB", lambda r: r["20m"]["peak_memory_bytes"] / 2**30, 12, False, ".1f", 20.5),
+    Goal("90m, 32 × 1024 targets per update: targets/s", _build_throughput_getter("90m"), 513e3, True, published=513e3),
+    Goal(
+        "packed-4 vs one model, same batch",
+        _build_throughput_getter("packed-4", baseline="20m"),
+        0.98,
+        True,
+        ".2f",
+        0.98,
+    ),
+    Goal(
+        "packed-8 vs one model, same batch",
+        _build_throughput_getter("packed-8", baseline="20m"),
+        0.96,
+        True,
+        ".2f",
+        0.93,
+    ),
+    Goal(
+        "20m, 11 × (4 × 512) as a CUDA graph: targets/s",
+        _build_throughput_getter("accumulation-graph"),
+        900e3,
+        True,
+        published=854e3,
+    ),
+    # This run is host-bound. The value that tiny-llm published is for updates without gradient accumulation.
+    Goal(
+        "20m, 11 × (4 × 512), no CUDA graph: targets/s",
+        _build_throughput_getter("accumulation"),
+        187e3,
+        True,
+        published=187e3,
+    ),
+    # The bound is loose because it covers 170 nondeterministic bfloat16 updates. `parity` has tighter bounds.
+    Goal("max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, 0.01, False, ".1e"),
+    Goal("recompilations after warm-up, max over runs", _build_max_getter("recompilations"), 0, False),
+    Goal("host syncs per update, max over runs", _build_max_getter("host_syncs_per_update"), 0, False, ".2f"),
+)
+
+
+def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
+    """Build a run's training overrides.
+
+    With `is_trial`, the number of micro-batches stays the same, but each holds one short sequence.
+    """
+    settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUN_OVERRIDES[run]}
+    if is_trial:
+        micro_batch_tokens = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
+        batch_override = {"training.batch_tokens": int(settings["training.batch_tokens"]) // micro_batch_tokens * 16}
+        settings |= {"model": "tiny", "model.context_length": 16, "training.micro_batch_size": 1, **batch_override}
+        settings |= {"runtime": "cpu", "runtime.threads": 1, "runtime.cuda_graph": "false"}
+    return [f"{key}={value}" for key, value in settings.items()]
+
+
+def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_trial: bool) -> int:
+    """Run the steps in order, saving each result before the next step starts.
+
+    Args:
+        names: Steps to run, from `SUITE_STEPS`.
+        records: File to append the results to. The Markdown summary is written to a new folder next to it.
+        budget_minutes: Total time limit. Steps that would start after it are recorded as timed out.
+        is_trial: Use a tiny model on the CPU.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        TrainingError: The results cannot be written.
+    """
+    check_output_writable(records)
+    output_dir = records.parent / "gpu_suite" / time.strftime("%Y-%m-%d_%H%M%S")
+    output_dir.mkdir(parents=True, exist_ok=True)
+    logger.info(f"output folder: {output_dir}")
+    deadline = time.monotonic() + 60 * budget_minutes
+    results: dict[str, Result] = {}
+    for name in names:
+        protocol = TRIAL_PROTOCOL if is_trial else FULL_PROTOCOL
+        remaining_seconds = deadline - time.monotonic()
+        if name != "tuner":  # the tuner uses all remaining time
+            remaining_seconds = min(protocol.limit_seconds, remaining_seconds)
+        if name == "two-ranks" and not is_trial and (num_gpus := torch.cuda.device_count()) < 2:
+            results[name] = {"status": "skipped", "reason": f"needs two GPUs, but found {num_gpus}"}
+        elif remaining_seconds <= 0:
+            results[name] = {"status": "time_out", "reason": f"the budget of {budget_minutes:g} minutes is used up"}
+        elif name in COMMANDS:
+            results[name] = _run_command(
+                name, output_dir / f"{name}.txt", is_trial=is_trial, limit_seconds=remaining_seconds
+            )
+        else:
+            overrides = build_run_overrides(name, is_trial=is_trial)
+            run = MeasuredRun(compose_config(overrides))
+            result = measure_runs({name: run}, replace(protocol, limit_seconds=remaining_seconds))[name]
+            append_json_line(records, {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result})
+            results[name] = result
+        result = results[name]
+        outcome = (
+            f"{result['targets_per_second']:,.0f} targets/s" if "targets_per_second" in result else result["reason"]
+        )
+        logger.info(f"{name}: {result['status']}, {outcome}")
+        write_text(output_dir / "page.md", format_page(results, is_trial=is_trial))
+    print(f"\n{format_page(results, is_trial=is_trial)}")
+    return int(any(result["status"] not in ("measured", "skipped") for result in results.values()))
+
+
+def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds: float) -> Result:
+    """Run a step's command with stdout redirected to a file, then print the file."""
+    args = COMMANDS[name].format(minutes=limit_seconds / 60).split()
+    if is_trial:
+        args += TRIAL_ARGS[name].split()
+    try:
+        with output_path.open("w") as output:
+            exit_code = subprocess.run([sys.executable, "-m", *args], stdout=output, timeout=limit_seconds).returncode
+    except subprocess.TimeoutExpired:
+        return {"status": "time_out", "reason": f"took longer than {limit_seconds:.0f} seconds"}
+    finally:
+        print(output_path.read_text(), end="")
+    return {"status": "error" if exit_code else "measured", "reason": f"exit code {exit_code}"}
+
+
+def format_page(results: Results, *, is_trial: bool) -> str:
+    """Format a Markdown section with the command, the machine, the results of the checks and one row per goal."""
+    measured = {name: result for name, result in results.items() if result["status"] == "measured"}
+    machine = next(
+        (_format_machine(result["environment"]) for result in measured.values() if "environment" in result), ""
+    )
+    agreement = {"measured": "agree", "error": "do not all agree"}
+    parity = agreement.get(results.get("parity", {}).get("status", ""), "were not all compared")
+    two_ranks = results.get("two-ranks", {"status": "skipped", "reason": "the step has not run"})
+    ranks_verdict = {"measured": "agree with one process", "error": "failed or differ from one process"}.get(
+        two_ranks["status"], f"were not checked: {two_ranks['reason']}"
+    )
+    lines = [
+        f"`python -m llama_c4.tools.benchmark.gpu_suite{' --trial' * is_trial}` on {machine}, {date.today()}."
+        + " This is a smoke test; the numbers are meaningless." * is_trial,
+        f"The implementations {parity} (`llama-c4 parity`).",
+        f"Two ranks {ranks_verdict} (`python -m llama_c4.tools.benchmark.two_ranks`).",
+        "",
+        "| | llama_c4 | goal on an H200 | verdict | tiny-llm, GH200 |",
+        "|---|---:|---:|---|---:|",
+        *(goal.format_row(measured, is_trial=is_trial) for goal in GOALS),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _format_machine(environment: Mapping[str, Any]) -> str:
+    hardware, torch_version = environment["hardware"], environment["versions"]["torch"]
+    gpu = hardware["gpu"]
+    device = hardware["cpu"] if gpu is None else f"{gpu['name']}, driver {gpu['driver']}"
+    return f"{device}, torch {torch_version}, {environment['precision']}"
+
+
+def main() -> None:
+    """Run the suite and print the Markdown summary."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument(
+        "--runs", nargs="+", choices=SUITE_STEPS, default=SUITE_STEPS, metavar="RUN", help=", ".join(SUITE_STEPS)
+    )
+    parser.add_argument(
+        "--records", type=Path, default=BENCHMARKS_FILE, metavar="FILE", help=f"default: {BENCHMARKS_FILE}"
+    )
+    parser.add_argument("--budget-minutes", type=float, default=9.5, metavar="M", help="limit the total time")
+    parser.add_argument("--trial", action="store_true", help="run a smoke test with a tiny model on the CPU")
+    options = parser.parse_args()
+    if not options.trial and not torch.cuda.is_available():
+        parser.exit(2, f"torch {torch.__version__} found no CUDA device. Use --trial for a smoke test on the CPU.\n")
+    names = [name for name in options.runs if not options.trial or name in RUN_OVERRIDES or name in TRIAL_ARGS]
+    try:
+        exit_code = run_suite(
+            names, records=options.records, budget_minutes=options.budget_minutes, is_trial=options.trial
+        )
+    except TrainingError as error:
+        parser.exit(error.exit_code, f"{error}\n")
+    except KeyboardInterrupt:
+        parser.exit(EXIT_INTERRUPTED, "interrupted; the finished steps are saved\n")
+    parser.exit(exit_code)
+
+
+if __name__ == "__main__":
+    main()

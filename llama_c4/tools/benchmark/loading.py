@@ -1,0 +1,317 @@
+"""Benchmark data loading against other libraries, with the same tokens on the same machine.
+
+Prepares a cache of 97,656 sequences of 1,024 tokens (200 MB), and the same tokens in each other loader's format. Every
+loader yields shuffled epochs of int64 batches of 32 sequences. Each epoch runs in a new process with one torch thread,
+and the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed first epoch
+checks that each loader yields every sequence exactly once, and warms the page cache.
+
+The table shows millions of tokens per second of CPU time (of the whole process tree, which is insensitive to other
+load) and of wall time, as medians over the rounds. "our speedup" compares the first candidate (llama_c4 by default)
+with each loader, as the median of the per-round ratios. Our loader yields inputs and targets; the others yield only
+inputs.
+
+    python -m llama_c4.tools.benchmark.loading --litdata-python litdata-env/bin/python
+
+litdata depends on torchvision, which would replace a CPU build of torch, so install it in a separate environment:
+
+    python -m venv litdata-env && litdata-env/bin/pip install --no-deps litdata
+    litdata-env/bin/pip install boto3 filelock lightning-utilities obstore requests tifffile urllib3
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from statistics import median
+from typing import Any, final
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset, default_convert
+
+from llama_c4.config.compose import compose_config
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.runtime.hardware.memory import read_peak_memory
+from llama_c4.tools.profiling.cli import Columns, build_benchmark_parser, format_ratio, print_report
+from llama_c4.tools.profiling.interleave import Result, Turns, cpu_seconds, run_interleaved, run_interleaved_fresh
+
+SEED = 42
+
+
+@final
+@dataclass(frozen=True)
+class Blocks:
+    """The benchmark dataset: equal-length token sequences ("blocks").
+
+    Attributes:
+        folder: Contains the data in each loader's format: `cache`, `tokens.bin`, `arrow`, `litdata`.
+        rows: Sequences per epoch.
+        context_length: Tokens per sequence, T.
+        batch_size: Sequences per batch.
+    """
+
+    folder: Path
+    rows: int
+    context_length: int
+    batch_size: int
+
+    @property
+    def tokens(self) -> np.ndarray:
+        """All sequences as a memory-mapped array, uint16 [rows, T]."""
+        return np.memmap(self.folder / "tokens.bin", dtype="<u2", mode="r").reshape(self.rows, self.context_length)
+
+    @property
+    def batch_indices(self) -> Iterator[np.ndarray]:
+        """Shuffled row indices of each batch."""
+        order = np.random.default_rng(SEED).permutation(self.rows)
+        return (order[start : start + self.batch_size] for start in range(0, self.rows, self.batch_size))
+
+
+# --- ours -------------------------------------------------------------------------------------------------------------
+
+
+def write_tokens(blocks: Blocks, *, shard_tokens: int) -> None:
+    """Prepare a token cache, and copy its tokens to a flat file for the other loaders."""
+    num_tokens = blocks.rows * blocks.context_length
+    overrides = [f"data.cache_dir={blocks.folder / 'cache'}", f"data.shard_tokens={shard_tokens}"]
+    config = compose_config(
+        ["data=markov", *overrides, f"data.train_tokens={num_tokens + 1}", "data.validation_tokens=2"]
+    )
+    vocab_size = config.model.vocab_size
+    cache = prepare(config.data, vocab_size=vocab_size, context_length=1, train_tokens_needed=None, progress=False)
+    cache.train.read(0, num_tokens).astype("<u2", copy=False).tofile(blocks.folder / "tokens.bin")
+
+
+def _iter_llama_c4(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
+    stream = open_group_stream(
+        TokenCache.open(blocks.folder / "cache"),
+        context_length=blocks.context_length,
+        group_size=2,
+        seed=SEED,
+        total_blocks=blocks.rows,
+        device=torch.device("cpu"),
+        prefetch=prefetch,
+    )
+    for first in range(0, blocks.rows, blocks.batch_size):
+        yield stream.batch(first, min(blocks.batch_size, blocks.rows - first)).tokens
+    stream.close()
+
+
+# --- numpy memmap, with and without DataLoader workers ----------------------------------------------------------------
+
+
+def _memmap(blocks: Blocks) -> Iterator[Tensor]:
+    tokens = blocks.tokens
+    return (torch.from_numpy(tokens[rows].astype(np.int64)) for rows in blocks.batch_indices)
+
+
+class _MappedRows(Dataset[Tensor]):
+    def __init__(self, blocks: Blocks) -> None:
+        self.tokens = blocks.tokens
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def __getitems__(self, rows: list[int]) -> Tensor:
+        return torch.from_numpy(self.tokens[rows].astype(np.int64))
+
+
+def _memmap_with_workers(blocks: Blocks) -> Iterator[Tensor]:
+    rows, size = _MappedRows(blocks), blocks.batch_size
+    return iter(DataLoader(rows, batch_size=size, shuffle=True, num_workers=2, collate_fn=default_convert))
+
+
+# --- Hugging Face datasets (Arrow) ------------------------------------------------------------------------------------
+
+
+def _write_arrow(blocks: Blocks) -> None:
+    import datasets
+    import pyarrow
+
+    datasets.disable_progress_bars()
+    rows = pyarrow.FixedSizeListArray.from_arrays(pyarrow.array(blocks.tokens.reshape(-1)), blocks.context_length)
+    datasets.Dataset(pyarrow.table({"tokens": rows})).save_to_disk(str(blocks.folder / "arrow"))
+
+
+def _arrow_rows(blocks: Blocks) -> Any:
+    import datasets
+
+    return datasets.load_from_disk(str(blocks.folder / "arrow")).with_format("numpy")
+
+
+def _arrow(blocks: Blocks) -> Iterator[Tensor]:
+    table = _arrow_rows(blocks)
+    return (torch.from_numpy(table[rows.tolist()]["tokens"].astype(np.int64)) for rows in blocks.batch_indices)
+
+
+def _arrow_dataloader(blocks: Blocks) -> Iterator[Tensor]:
+    return iter(DataLoader(_arrow_rows(blocks), batch_size=blocks.batch_size, shuffle=True, collate_fn=_stack_rows))
+
+
+def _stack_rows(rows: list[dict[str, np.ndarray]]) -> Tensor:
+    return torch.from_numpy(np.stack([row["tokens"] for row in rows]).astype(np.int64))
+
+
+# --- litdata ----------------------------------------------------------------------------------------------------------
+
+
+def _write_litdata(blocks: Blocks) -> None:
+    from litdata import optimize
+    from litdata.streaming.item_loader import TokensLoader
+
+    optimize(
+        fn=partial(_litdata_rows, blocks),
+        inputs=list(range(0, blocks.rows, 4096)),
+        output_dir=str(blocks.folder / "litdata"),
+        chunk_bytes="64MB",
+        item_loader=TokensLoader(),
+        num_workers=1,
+        verbose=False,
+    )
+
+
+def _litdata_rows(blocks: Blocks, start: int) -> Iterator[Tensor]:
+    yield torch.from_numpy(blocks.tokens[start : start + 4096].reshape(-1).copy())
+
+
+def _litdata(blocks: Blocks) -> Iterator[Tensor]:
+    from litdata import StreamingDataLoader, StreamingDataset
+    from litdata.streaming.item_loader import TokensLoader
+
+    loader = TokensLoader(block_size=blocks.context_length)
+    rows = StreamingDataset(str(blocks.folder / "litdata"), item_loader=loader, shuffle=True, seed=SEED)
+    return (batch.long() for batch in StreamingDataLoader(rows, batch_size=blocks.batch_size, num_workers=0))
+
+
+# --- the comparison ---------------------------------------------------------------------------------------------------
+
+
+@final
+@dataclass(frozen=True)
+class Loader:
+    """A loader's epoch iterator, the function that writes its data, and the library to import before timing."""
+
+    epoch: Callable[[Blocks], Iterator[Tensor]]
+    write: Callable[[Blocks], None] = lambda blocks: None
+    library: str = "torch"
+
+
+LOADERS = {
+    "llama_c4": Loader(partial(_iter_llama_c4, prefetch=True)),
+    "llama_c4, no prefetch": Loader(partial(_iter_llama_c4, prefetch=False)),
+    "numpy memmap": Loader(_memmap),
+    "memmap, DataLoader, 2 workers": Loader(_memmap_with_workers),
+    "datasets (Arrow), own loop": Loader(_arrow, _write_arrow, "datasets"),
+    "datasets (Arrow), DataLoader": Loader(_arrow_dataloader, _write_arrow, "datasets"),
+    "litdata TokensLoader": Loader(_litdata, _write_litdata, "litdata"),
+}
+
+
+def _import_loader(name: str, packages: str) -> Loader:
+    """Import a loader's library, falling back to the site-packages folder of another environment."""
+    torch.set_num_threads(1)
+    sys.path.append(packages)  # last, so that it shadows no installed package
+    import_module(LOADERS[name].library)
+    return LOADERS[name]
+
+
+def _verify_loader(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
+    """Write the loader's data, run one epoch and return its checksums."""
+    loader = _import_loader(name, packages)
+    loader.write(blocks)
+    return {"sums": compute_checksums(loader.epoch(blocks))}
+
+
+def compute_checksums(batches: Iterator[Tensor]) -> list[int]:
+    """Compute order-independent checksums: token count, sum of token IDs, and sum of squared per-sequence sums."""
+    totals = np.zeros(3, np.int64)
+    for batch in batches:
+        sequence_sums = batch.sum(dim=1)
+        totals += [batch.numel(), int(sequence_sums.sum()), int((sequence_sums**2).sum())]
+    return totals.tolist()
+
+
+def _time_epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
+    loader = _import_loader(name, packages)
+    start, cpu_start, num_tokens, first_batch_seconds = time.perf_counter(), cpu_seconds(), 0, 0.0
+    for batch in loader.epoch(blocks):
+        first_batch_seconds = first_batch_seconds or time.perf_counter() - start
+        num_tokens += batch.numel()
+    return {
+        "seconds": time.perf_counter() - start,
+        "cpu_seconds": cpu_seconds() - cpu_start,
+        "first_batch_seconds": first_batch_seconds,
+        "peak_bytes": read_peak_memory(torch.device("cpu")) or 0,
+    }
+
+
+def measure(blocks: Blocks, *, names: Sequence[str], rounds: int, packages: str) -> dict[str, Result]:
+    """Write each loader's data, verify its output, then time interleaved epochs.
+
+    Args:
+        blocks: The dataset. Its folder must already contain the tokens.
+        names: Keys of `LOADERS`.
+        rounds: Timed epochs per loader.
+        packages: Fallback site-packages folder for litdata.
+    """
+    checked = run_interleaved({name: partial(_verify_loader, name, packages, blocks) for name in names})
+    check_checksums(checked, compute_checksums(_memmap(blocks)))
+    working = [name for name, result in checked.items() if result["status"] == "measured"]
+    epochs = {name: partial(_time_epoch, name, packages, blocks) for name in working}
+    return checked | run_interleaved_fresh(epochs, rounds=rounds)
+
+
+def check_checksums(checked: Mapping[str, Result], expected: list[int]) -> None:
+    """Raise SystemExit if a loader did not yield every sequence exactly once."""
+    for name, result in checked.items():
+        if result.get("sums", expected) != expected:
+            raise SystemExit(
+                f"{name} did not yield every sequence exactly once: checksums {result['sums']}, expected {expected}"
+            )
+
+
+def main(args: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and print a table and one line of JSON."""
+    shape = {"rows": 97_656, "context_length": 1024, "batch_size": 32, "shard_tokens": 8138 * 1024}  # 12 whole shards
+    parser = build_benchmark_parser(__doc__, **shape, rounds=5)
+    parser.add_argument("--candidates", nargs="+", choices=LOADERS, default=list(LOADERS))
+    parser.add_argument("--litdata-python", default=sys.executable, metavar="PATH")
+    options = parser.parse_args(args)
+    command = [options.litdata_python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
+    try:
+        packages = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError) as error:
+        parser.error(f"argument --litdata-python: {error}. Pass an interpreter that has litdata, or omit the option.")
+    with tempfile.TemporaryDirectory() as folder:
+        blocks = Blocks(Path(folder), options.rows, options.context_length, options.batch_size)
+        write_tokens(blocks, shard_tokens=options.shard_tokens)
+        results = measure(blocks, names=options.candidates, rounds=options.rounds, packages=packages)
+    first_result = results[options.candidates[0]]
+
+    def format_throughput(key: str, row: Result) -> str:
+        rates = [options.rows * options.context_length / seconds / 1e6 for seconds in row[key]]
+        return f"{median(rates):.1f} ({min(rates):.0f}..{max(rates):.0f})"
+
+    columns: Columns = {
+        "M tokens/CPU-s": partial(format_throughput, "cpu_seconds"),
+        "M tokens/s": partial(format_throughput, "seconds"),
+        "our speedup (CPU)": lambda row: format_ratio(row, first_result, "cpu_seconds"),
+        "our speedup (wall)": lambda row: format_ratio(row, first_result),
+        "first batch s": lambda row: f"{median(row['first_batch_seconds']):.3f}",
+        "peak MiB": lambda row: f"{max(row['peak_bytes']) / 2**20:.0f}",
+    }
+    print_report("loading", options, columns, results)
+
+
+if __name__ == "__main__":
+    main()

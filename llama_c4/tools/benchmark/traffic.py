@@ -1,0 +1,237 @@
+"""Roofline estimate of one update on a GPU: memory traffic and FLOPs per kernel, and the resulting minimum time.
+
+    python -m llama_c4.tools.benchmark.traffic model=20m runtime=gpu data=markov
+
+The command needs a CUDA device, but the result does not depend on the device's speed, because traffic is computed from
+operand sizes. Each operand counts once, with the number of elements that the kernel can access, and twice if the kernel
+mutates it. No cache reuse between kernels is assumed. A kernel's minimum time is the larger of its memory time and its
+compute time. Kernels inside a CUDA graph are not counted.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, fields
+from math import prod
+from typing import Any, final
+from unittest import mock
+
+import torch
+from torch import Tensor
+from torch._inductor import config as inductor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.flop_counter import flop_registry
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.schema import RunConfig
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.tools.profiling.timed_run import train_briefly
+from llama_c4.training_plan import Update
+
+WARMUP_UPDATES = 2
+"""Updates before the counted one, so that compilation is finished and the optimizer state exists."""
+GATHER_OPS = ("aten::embedding", "aten::gather", "aten::index", "aten::index_select")
+"""Operators that read only as much of their first operand as they write."""
+OVERWRITE_OPS = ("aten::copy_", "aten::fill_", "aten::zero_")
+"""Operators that write their first operand without reading it."""
+
+
+SPEEDS = {
+    "memory": (4.2, "memory bandwidth in TB/s"),
+    "products": (600.0, "matmul TFLOP/s"),
+    "attention-forward": (450.0, "attention forward TFLOP/s"),
+    "attention-backward": (350.0, "attention backward TFLOP/s"),
+}
+"""Option → (assumed value for an H200, help text)."""
+
+
+@final
+@dataclass(frozen=True)
+class Speeds:
+    """Assumed GPU speeds: memory bandwidth in bytes/s, and FLOP/s for matmuls (`products`) and attention."""
+
+    memory: float
+    products: float
+    attention_forward: float
+    attention_backward: float
+
+    def seconds(self, name: str, bytes_moved: float, flops: float) -> float:
+        """Compute the minimum time of a kernel."""
+        flops_per_second = self.products
+        if "attention" in name:
+            flops_per_second = self.attention_backward if "backward" in name else self.attention_forward
+        return max(bytes_moved / self.memory, flops / flops_per_second)
+
+
+@final
+@dataclass
+class KernelStats:
+    """Totals over all calls of one kernel in an update."""
+
+    count: int = 0
+    bytes_moved: float = 0
+    """Bytes read and written."""
+    flops: float = 0
+    seconds: float = 0
+    """Lower bound on the time."""
+
+    def add(self, bytes_moved: float, flops: float, seconds: float) -> None:
+        self.count += 1
+        self.bytes_moved += bytes_moved
+        self.flops += flops
+        self.seconds += seconds
+
+
+@final
+class Traffic(TorchDispatchMode):
+    """Dispatch mode that counts the calls of ATen kernels and Inductor-generated kernels.
+
+    Attributes:
+        calls: Totals by kernel name.
+    """
+
+    def __init__(self, speeds: Speeds) -> None:
+        super().__init__()
+        self._speeds = speeds
+        self.calls: defaultdict[str, KernelStats] = defaultdict(KernelStats)
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        """Keep compiled code compiled under this mode."""
+        return True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        output = func(*args, **kwargs)
+        name = func._schema.name
+        bytes_moved = 0 if "empty" in name else _count_bytes_moved(func, args, kwargs, output)
+        if bytes_moved:
+            self.record(name, bytes_moved, _count_flops(func, args, kwargs, output))
+        return output
+
+    def record(self, name: str, bytes_moved: float, flops: float) -> None:
+        """Record one kernel call."""
+        self.calls[name].add(bytes_moved, flops, self._speeds.seconds(name, bytes_moved, flops))
+
+
+def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> int:
+    """Count the bytes that an ATen operator reads and writes; 0 for a view operator."""
+    schema = func._schema
+    values_by_name = dict(zip((a.name for a in schema.arguments), args, strict=False)) | kwargs
+    bytes_read, bytes_written = 0, 0
+    for argument in schema.arguments:
+        tensors = _list_tensors(values_by_name.get(argument.name))
+        size = sum(map(_count_bytes, tensors))
+        is_mutated = argument.alias_info is not None and argument.alias_info.is_write
+        bytes_written += is_mutated * size
+        bytes_read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITE_OPS) else size
+    input_storages = {tensor.untyped_storage().data_ptr() for tensor in _list_tensors((args, kwargs))}
+    new_outputs = [
+        tensor for tensor in _list_tensors(output) if tensor.untyped_storage().data_ptr() not in input_storages
+    ]
+    if not new_outputs and not bytes_written:
+        return 0
+    bytes_written += sum(map(_count_bytes, new_outputs))
+    if schema.name in GATHER_OPS:
+        bytes_read -= max(0, _count_bytes(args[0]) - bytes_written)
+    return bytes_read + bytes_written
+
+
+def _list_tensors(tree: Any) -> list[Tensor]:
+    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]
+
+
+def _count_bytes(tensor: Tensor) -> int:
+    """Count the bytes of a tensor's distinct elements. An expanded dimension counts once."""
+    return tensor.element_size() * prod(n for n, step in zip(tensor.shape, tensor.stride(), strict=True) if step)
+
+
+def _count_flops(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> float:
+    """Count the matmul FLOPs of an operator. For causal attention, only the unmasked half counts."""
+    count_flops = flop_registry.get(func.overloadpacket)
+    if count_flops is None:
+        return 0
+    names = [argument.name for argument in func._schema.arguments]
+    is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal", False)
+    return count_flops(*args, **kwargs, out_val=output) / (2 if is_causal else 1)
+
+
+@contextmanager
+def _record_generated_kernels(record: Callable[[str, float, float], None]) -> Iterator[None]:
+    """Record every launch of an Inductor-generated kernel, which must have been compiled with `benchmark_kernel`.
+
+    Inductor's own estimate accounts for partial reads of an operand, but double-counts data that is read in two ways.
+    We therefore cap it at the total size of the operands.
+    """
+    from torch._inductor.runtime.triton_heuristics import CachingAutotuner
+
+    run = CachingAutotuner.run
+
+    def run_and_record(self: Any, *args: Any, **options: Any) -> Any:
+        sizes = [
+            _count_bytes(operand) * (2 if name.startswith("in_out") else 1)
+            for name, operand in zip(self.fn.arg_names, args, strict=False)
+            if isinstance(operand, Tensor)
+        ]
+        metadata = self.inductor_meta
+        record(self.fn.__name__, min(sum(sizes), 1e9 * metadata["kernel_num_gb"]), metadata.get("kernel_flop", 0))
+        return run(self, *args, **options)
+
+    with mock.patch.object(CachingAutotuner, "run", run_and_record):
+        yield
+
+
+def count_update(config: RunConfig, speeds: Speeds) -> dict[str, KernelStats]:
+    """Train until compilation is finished, then count the kernels of one more update."""
+    traffic = Traffic(speeds)
+    with ExitStack() as counting, inductor.patch(benchmark_kernel=True):
+
+        def begin(update: Update) -> None:
+            if update.number == WARMUP_UPDATES:
+                counting.enter_context(_record_generated_kernels(traffic.record))
+                counting.enter_context(traffic)
+
+        train_briefly(config, build_runtime(config.runtime), WARMUP_UPDATES + 1, begin)
+    return traffic.calls
+
+
+def format_traffic_table(calls: Mapping[str, KernelStats], targets: int) -> str:
+    """Format one line per kernel, by descending traffic, then the totals and the upper bound on throughput."""
+    rows = sorted(calls.items(), key=lambda row: -row[1].bytes_moved)
+    total = KernelStats(*(sum(getattr(stats, field.name) for stats in calls.values()) for field in fields(KernelStats)))
+    lines = [f"{'GB':>8} {'TFLOP':>7} {'ms':>7} {'calls':>6}  kernel"]
+    for name, stats in [*rows, ("all", total)]:
+        numbers = (
+            f"{stats.bytes_moved / 1e9:8.2f} {stats.flops / 1e12:7.2f} {stats.seconds * 1e3:7.2f} {stats.count:6d}"
+        )
+        lines.append(f"{numbers}  {name}")
+    return "\n".join([*lines, f"at most {targets / total.seconds:,.0f} targets/s"])
+
+
+def main(args: Sequence[str] | None = None) -> None:
+    """Count the traffic and print the table. Exits with code 2 if there is no GPU or an override is invalid."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("overrides", nargs="*", metavar="OVERRIDE", help="overrides, as for llama-c4 train")
+    for option, (default, help_text) in SPEEDS.items():
+        parser.add_argument(
+            f"--{option}", type=float, default=default, metavar="N", help=f"{help_text}; default: {default}"
+        )
+    options = parser.parse_intermixed_args(args)
+    speeds = Speeds(*(1e12 * getattr(options, option.replace("-", "_")) for option in SPEEDS))
+    try:
+        config = compose_config(options.overrides)
+        if not torch.cuda.is_available():
+            raise ConfigError(f"torch {torch.__version__} found no CUDA device")
+        calls = count_update(config, speeds)
+    except (UserError, TrainingError) as error:
+        parser.exit(error.exit_code, f"{error}\n")
+    print(format_traffic_table(calls, config.training.batch_tokens))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,174 @@
+"""Implementation of `llama-c4 parity`: train a few updates with each available implementation and compare them."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Literal
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, RunConfig
+from llama_c4.run.build import build_engine, resolve_micro_batch_size, set_up_run
+from llama_c4.runtime.compilation import CompilationError
+from llama_c4.runtime.device_and_precision import resolve_device_type
+from llama_c4.tools.parity.cases import (
+    CASES,
+    NUM_SEQUENCES,
+    NUM_UPDATES,
+    NUM_WORKERS,
+    PLAIN_OVERRIDES,
+    TOLERANCES,
+    Differences,
+    ParityCase,
+)
+from llama_c4.tools.parity.trace import Trace, concat_traces, trace_losses
+from llama_c4.tools.parity.transformers_engine import build_transformers_engine
+
+ALLOWED_KEYS = ("model", "optim", "runtime=", "runtime.device=", "runtime.precision=", "runtime.threads=")
+"""Prefixes of the overrides that the command accepts. The parity cases set everything else."""
+ROW_FORMAT = "{:26s} {:12s} {:10s} {:>8s} {:>8s} {:>8s} {:>8s}   {:24s} {}"
+
+
+def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
+    """Run each parity case and print one table row for it.
+
+    Args:
+        overrides: Overrides of the model, optimizer, device and precision.
+        skip: Groups of cases to skip.
+
+    Returns:
+        0, or 1 if a case exceeds its tolerances, crashes or fails to compile.
+
+    Raises:
+        ConfigError: An override is invalid or not accepted by this command.
+    """
+    if unsupported := [override for override in overrides if not override.startswith(ALLOWED_KEYS)]:
+        hint = f"parity accepts only {', '.join(ALLOWED_KEYS)} and sets the rest itself. Remove this override."
+        raise ConfigError(*(f"{override}: {hint}" for override in unsupported))
+    print(
+        ROW_FORMAT.format(
+            "case", "reference", "precision", "loss", "gradient", "tensor", "weights", "tolerances", "ok"
+        ),
+        flush=True,
+    )
+    tracer, outcomes = _CaseTracer(overrides), Counter[str]()
+    for case in CASES:
+        if case.group in skip:
+            outcomes["skipped"] += 1
+            continue
+        line, outcome = _compare(case, tracer)
+        print(line, flush=True)
+        outcomes[outcome] += 1
+    print("Values are relative differences after two updates. docs/numerics.md explains the rounding tolerances.")
+    print(", ".join(f"{outcomes[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped")))
+    return min(1, outcomes["failed"])
+
+
+def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passed", "failed", "skipped", "unbounded"]]:
+    """Train a case's implementation and its reference, and return the output line and the outcome."""
+    try:
+        if case.kind == "full_size":
+            case = replace(case, shared_overrides=(*case.shared_overrides, *tracer.list_full_size_overrides()))
+        variant, reference = tracer.trace_variant(case), tracer.trace_reference(case)
+    except CompilationError as error:  # not an optional feature: compilation is the default on a GPU
+        return f"{case.label:26s} {case.reference_label:12s} NO: {error} (--skip {case.group} omits this row)", "failed"
+    except ConfigError as error:
+        return f"{case.label:26s} {case.reference_label:12s} cannot run here: {error.messages[0]}", "skipped"
+    except (DivergedError, RuntimeError) as error:  # a broken kernel must not stop the other cases
+        reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+        return f"{case.label:26s} {case.reference_label:12s} NO: {reason}", "failed"
+    differences = variant.compute_differences(reference)
+    cells = (case.label, case.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
+    if not case.is_bounded:
+        return ROW_FORMAT.format(*cells, "not checked", ""), "unbounded"
+    tolerances = _get_tolerances(case, reference)
+    is_within = all(d <= tolerance for d, tolerance in zip(differences, tolerances, strict=True))
+    line = ROW_FORMAT.format(
+        *cells, " ".join(f"{tolerance:.0e}" for tolerance in tolerances), "yes" if is_within else "NO"
+    )
+    return line, "passed" if is_within else "failed"
+
+
+def _get_tolerances(case: ParityCase, reference: Trace) -> Differences:
+    # transformers computes norms and RoPE tables in float32, even in a float64 model.
+    is_hf_float64 = case.kind == "transformers" and reference.precision == "float64"
+    return TOLERANCES["float32" if is_hf_float64 else reference.precision]
+
+
+class _CaseTracer:
+    """Trains both sides of each case and returns their traces (losses, gradient, weights). Caches the references."""
+
+    def __init__(self, overrides: Sequence[str]) -> None:
+        self._overrides = overrides
+        user_overrides = [
+            *([] if any(re.match(r"\+*model(\._target_)?=", override) for override in overrides) else ["model=tiny"]),
+            *overrides,
+        ]
+        if isinstance(model := compose_config(user_overrides).model, CustomModelConfig):
+            raise ConfigError(
+                f"model._target_={model.class_path}: parity compares the implementations of the built-in models, and "
+                "a custom model has only one. Remove the model's settings."
+            )
+        batch_tokens = NUM_SEQUENCES * model.context_length
+        budget = [f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={NUM_SEQUENCES}"]
+        budget += [f"training.total_updates={NUM_UPDATES}", f"training.epoch_updates={NUM_UPDATES}"]
+        defaults = ["data=markov", "lr_schedule=constant", "lr_schedule.warmup_steps=1", "runtime.precision=float32"]
+        self._common = [*budget, *defaults, *user_overrides]
+        self._cached_reference = cache(lambda base, worker: trace_losses(self._compose(*base), worker=worker))
+        self._cached_reference((), 0)  # a failure here is a user error, not a failed case
+
+    def list_full_size_overrides(self) -> list[str]:
+        """List the overrides for one full-size micro-batch of the chosen model (default: 20m).
+
+        The model is reduced to two layers unless its architecture fixes the depth.
+
+        Raises:
+            ConfigError: The device is a CPU, where this takes minutes and training does not compile by default.
+        """
+        model_overrides = [] if any(override.startswith("model=") for override in self._overrides) else ["model=20m"]
+        if resolve_device_type(self._compose().runtime.device).type != "cuda":
+            raise ConfigError("it needs a GPU")
+        config, runtime = set_up_run(
+            compose_config([*model_overrides, "data=markov", *self._overrides, "runtime.compile=true"])
+        )
+        micro_batch_size = resolve_micro_batch_size(config)
+        has_fixed_depth = not isinstance(config.model, LlamaConfig) or config.model.window_blocks is not None
+        return [
+            *model_overrides,
+            *([] if has_fixed_depth else ["model.num_layers=2"]),
+            f"training.micro_batch_size={micro_batch_size}",
+            f"training.batch_tokens={micro_batch_size * config.model.context_length}",
+            f"runtime.precision={runtime.precision}",
+        ]
+
+    def trace_reference(self, case: ParityCase) -> Trace:
+        """Train the reference configuration of a case."""
+        return concat_traces(
+            [
+                self._cached_reference(case.shared_overrides, i)
+                for i in range(NUM_WORKERS if case.kind == "workers" else 1)
+            ]
+        )
+
+    def trace_variant(self, case: ParityCase) -> Trace:
+        """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
+        if case.kind == "workers":
+            return trace_losses(
+                self._compose("topology=identity", f"topology.num_workers={NUM_WORKERS}", *case.overrides)
+            )
+        config = self._compose(*case.shared_overrides, *case.overrides)
+        return trace_losses(config, build=build_transformers_engine if case.kind == "transformers" else build_engine)
+
+    def _compose(self, *overrides: str) -> RunConfig:
+        """Compose a config. If a key is overridden several times, the last override wins."""
+        return compose_config(
+            list(
+                {
+                    override.partition("=")[0]: override for override in (*self._common, *PLAIN_OVERRIDES, *overrides)
+                }.values()
+            )
+        )

@@ -1,0 +1,121 @@
+"""Predict how many full-batch updates reach a target loss, from runs with smaller batches that never repeat data.
+
+    llama-c4 train -m sweep=full_batch_budget
+    python -m llama_c4.tools.physics.full_batch_budget outputs/full_batch_budget --loss 6 --fixed-tokens 65536
+
+Let B be the tokens per update, and S(B) the updates needed to reach the loss with the best learning rate and run
+length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+
+from llama_c4.config.errors import ConfigError, UserError
+from llama_c4.studies.results.final_losses import Recipe, group_by_recipe
+from llama_c4.studies.results.run_summary import scan
+
+MIN_BATCH_SIZES = 3
+"""The curve has two parameters, so any two batch sizes fit it exactly and cannot test it."""
+
+
+@dataclass(frozen=True)
+class UpdatesLaw:
+    """Fitted curve S(B) = S_min (1 + B_noise / B).
+
+    Attributes:
+        s_min: Number of updates in the limit of infinite batch size.
+        b_noise: Batch size, in tokens, that needs 2 · S_min updates.
+        residual: RMS relative error at the measured batch sizes.
+    """
+
+    s_min: float
+    b_noise: float
+    residual: float
+
+    def updates(self, batch_tokens: int) -> float:
+        return self.s_min * (1 + self.b_noise / batch_tokens)
+
+
+def count_updates_to_loss(configuration: Recipe, loss: float) -> float:
+    """Count the updates until a configuration's validation loss, averaged over its seeds, reaches `loss`.
+
+    The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
+    the loss is never reached or a seed diverged.
+    """
+    if any(run.is_diverged for run in configuration.runs):
+        return math.inf
+    curves = [{r["update"]: r["loss"] for r in run.of_kind("validation")} for run in configuration.runs]
+    updates = sorted(set(curves[0]).intersection(*curves))
+    if not updates:
+        return math.inf
+    best_so_far = np.minimum.accumulate([fmean(curve[update] for curve in curves) for update in updates])
+    return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
+
+
+def find_fastest_recipes(configurations: Sequence[Recipe], loss: float) -> dict[int, tuple[float, Recipe]]:
+    """Map each batch size B that reached the loss without repeating data to S(B) and its fastest configuration."""
+    best: dict[int, tuple[float, Recipe]] = {}
+    for configuration in configurations:
+        settings, updates = configuration.runs[0].settings, count_updates_to_loss(configuration, loss)
+        batch_tokens = settings["training.batch_tokens"]
+        if settings.get("data.fixed_tokens") is None and updates < best.get(batch_tokens, (math.inf,))[0]:
+            best[batch_tokens] = updates, configuration
+    return dict(sorted(best.items()))
+
+
+def fit(updates: Mapping[int, float]) -> UpdatesLaw:
+    """Fit the curve by least squares on relative errors, because S(B) spans orders of magnitude.
+
+    Args:
+        updates: S(B) for each batch size B.
+
+    Raises:
+        ConfigError: There are too few batch sizes, or S(B) does not decrease toward a positive limit.
+    """
+    summary = ", ".join(f"{count:.1f} with {size:,} targets" for size, count in updates.items()) or "none"
+    if len(updates) < MIN_BATCH_SIZES:
+        raise ConfigError(
+            f"{len(updates)} batch sizes reached the loss on fresh data, but the fit needs {MIN_BATCH_SIZES} (updates: "
+            f"{summary}). Choose a higher --loss, train longer or add batch sizes."
+        )
+    sizes, measured = np.array(list(updates), dtype=float), np.array(list(updates.values()))
+    terms = np.stack([1 / measured, 1 / (sizes * measured)], axis=1)
+    s_min, slope = np.linalg.lstsq(terms, np.ones(len(sizes)), rcond=None)[0]
+    if s_min <= 0 or slope < 0:
+        raise ConfigError(
+            f"the update counts do not follow S_min (1 + B_noise / B): {summary}. Add larger batches if the counts "
+            "still fall as 1 / B, or smaller batches if they do not fall, and try more learning rates."
+        )
+    residual = np.sqrt(np.mean((terms @ [s_min, slope] - 1) ** 2))
+    return UpdatesLaw(float(s_min), float(slope / s_min), float(residual))
+
+
+def main() -> None:
+    """Print the updates for each batch size, the fitted curve and the full-batch prediction."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("runs", type=Path, help="folder that contains the run folders")
+    parser.add_argument("--loss", type=float, required=True, help="target validation loss, in nats per token")
+    parser.add_argument("--fixed-tokens", type=int, required=True, help="number of targets in the full batch")
+    args = parser.parse_args()
+    try:
+        best = find_fastest_recipes(group_by_recipe(scan(args.runs)), args.loss)
+        law = fit({size: updates for size, (updates, _) in best.items()})
+    except UserError as error:
+        parser.error(str(error))
+    print("| targets per update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
+    for size, (updates, configuration) in best.items():
+        print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {configuration.runs[0].lr} |")
+    print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), RMS relative error {law.residual:.1%}")
+    print(f"full batch of {args.fixed_tokens:,} targets: {law.updates(args.fixed_tokens):.1f} updates")
+
+
+if __name__ == "__main__":
+    main()

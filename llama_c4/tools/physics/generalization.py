@@ -1,0 +1,108 @@
+"""Plot validation loss against the loss on a fixed sample of the training set, for runs that measured both.
+
+    python -m llama_c4.tools.physics.generalization outputs/full_batch --out docs/images/full_batch.png
+
+At equal training loss, a lower curve means better generalization and less memorization.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import fmean, stdev
+
+from llama_c4.config.errors import UserError
+from llama_c4.storage.metrics import formatting
+from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS
+from llama_c4.studies.report.plotting.render import Axes, render_custom_png
+from llama_c4.studies.results.final_losses import Recipe, group_by_recipe
+from llama_c4.studies.results.run_summary import RunSummary, scan
+
+HEADINGS = (
+    "training",
+    "targets per update",
+    "updates",
+    "targets",
+    "seeds",
+    "training sample",
+    "validation",
+    "best validation",
+)
+
+
+def describe_data(configuration: Recipe) -> str:
+    """Describe the training data of a configuration (runs that differ only in their seeds)."""
+    settings = configuration.runs[0].settings
+    fixed_tokens = settings.get("data.fixed_tokens")
+    if fixed_tokens is None:
+        return "fresh data"
+    is_full_batch = fixed_tokens == settings.get("training.batch_tokens")
+    return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed targets"
+
+
+def format_row(configuration: Recipe) -> tuple[str, ...]:
+    """Format one table row for `HEADINGS`. Losses are in nats per token, as mean ± standard deviation over seeds."""
+    run = configuration.runs[0]
+    return (
+        describe_data(configuration),
+        formatting.format_integer(run.settings.get("training.batch_tokens")),
+        formatting.format_integer(run.update),
+        formatting.format_compact(run.targets),
+        formatting.format_integer(len(configuration.runs)),
+        _format_seed_mean(configuration, lambda run: run.training_sample_loss),
+        _format_seed_mean(configuration, lambda run: run.subset_loss),  # latest loss on the validation subset
+        _format_seed_mean(configuration, lambda run: run.best_subset_loss),
+    )
+
+
+def _format_seed_mean(configuration: Recipe, get_loss: Callable[[RunSummary], float | None]) -> str:
+    losses = [loss for run in configuration.runs if (loss := get_loss(run)) is not None]
+    if len(losses) < len(configuration.runs):
+        return formatting.MISSING_VALUE_TEXT
+    return formatting.format_loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
+
+
+def read_loss_pairs(run: RunSummary) -> list[tuple[float, float]]:
+    """Return (training sample loss, validation loss) for each epoch that has both."""
+    validation = {record["update"]: record["loss"] for record in run.of_kind("validation")}
+    sampled = run.of_kind("training_sample")
+    return [(r["loss"], validation[r["update"]]) for r in sampled if r["update"] in validation]
+
+
+def draw(axes: Axes, configurations: Sequence[Recipe]) -> None:
+    """Draw one line per seed, colored by configuration, with a marker at its end. Training progresses to the right."""
+    for index, configuration in enumerate(configurations):
+        for seed, run in enumerate(configuration.runs):
+            x, y = zip(*read_loss_pairs(run), strict=True)
+            label = f"{describe_data(configuration)}, {run.update} updates" if seed == 0 else None
+            (line,) = axes.plot(x, y, color=LIGHT_COLORS[f"s{index}"], linewidth=1.4, label=label)
+            axes.plot(x[-1:], y[-1:], MARKERS[index], color=line.get_color())
+    axes.invert_xaxis()
+    axes.set(xlabel="loss on a fixed sample of the training set (nats per token)", ylabel="validation loss")
+
+
+def main() -> None:
+    """Print the table of runs and draw the figure."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("runs", type=Path, help="folder that contains the run folders")
+    parser.add_argument("--out", type=Path, required=True, help="PNG file to write")
+    args = parser.parse_args()
+    try:
+        configurations = [
+            configuration
+            for configuration in group_by_recipe(scan(args.runs))
+            if all(map(read_loss_pairs, configuration.runs))
+        ]
+    except UserError as error:
+        parser.error(str(error))
+    for row in (HEADINGS, ("---",) * len(HEADINGS), *(format_row(configuration) for configuration in configurations)):
+        print(f"| {' | '.join(row)} |")
+    args.out.write_bytes(
+        render_custom_png("Full batch, small batches, fresh data", partial(draw, configurations=configurations))
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,92 @@
+"""Shared options and output (a table and a JSON line) of the `python -m llama_c4.tools.benchmark.NAME` commands."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from llama_c4.config.conf_files import group_choices
+from llama_c4.tools.profiling.interleave import Result, median_ratio
+
+Columns = Mapping[str, Callable[[Result], str]]
+"""Column heading → function that formats the cell of a candidate (one benchmarked implementation)."""
+OPTION_KEYS = {
+    "model": "model",
+    "context_length": "model.context_length",
+    "micro_batch_size": "training.micro_batch_size",
+    "mkl": "runtime.mkl",
+    "precision": "runtime.precision",
+    "threads": "runtime.threads",
+}
+"""Option name → config key that it overrides."""
+
+
+def build_benchmark_parser(description: str | None, **defaults: int | str) -> argparse.ArgumentParser:
+    """Build a parser with one option per default: `warmup=3` adds the integer option `--warmup N` with default 3.
+
+    Args:
+        description: The module's docstring.
+        defaults: `model` is a preset name. Integers must be positive, except that `warmup` may be 0.
+    """
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name, value in defaults.items():
+        argument_options: Mapping[str, Any] = {"choices": group_choices()["model"]} if name == "model" else {}
+        if isinstance(value, int):
+            argument_options = {"type": partial(_parse_int, minimum=int(name != "warmup")), "metavar": "N"}
+        parser.add_argument(f"--{name.replace('_', '-')}", default=value, help=f"default: {value}", **argument_options)
+    return parser
+
+
+def _parse_int(text: str, *, minimum: int) -> int:
+    if not text.isdecimal() or int(text) < minimum:
+        raise argparse.ArgumentTypeError(f"{text}: expected an integer >= {minimum}")
+    return int(text)
+
+
+def build_overrides(options: argparse.Namespace) -> list[str]:
+    """Convert the parsed options to config overrides."""
+    values = {key: getattr(options, name, None) for name, key in OPTION_KEYS.items()}
+    return [f"{key}={value}" for key, value in values.items() if value is not None]
+
+
+def format_table(columns: Columns, results: Mapping[str, Result]) -> str:
+    """Format one row per candidate. A failed candidate's row shows its status and the reason."""
+    rows = {name: [cell(r) for cell in columns.values()] for name, r in results.items() if r["status"] == "measured"}
+    name_width = max(map(len, ["candidate", *results]))
+    widths = [max(map(len, column)) for column in zip(columns, *rows.values(), strict=True)]
+
+    def format_line(name: str, cells: Iterable[str]) -> str:
+        return "  ".join(
+            [name.ljust(name_width), *(cell.rjust(width) for cell, width in zip(cells, widths, strict=True))]
+        )
+
+    def format_candidate(name: str, result: Result) -> str:
+        return (
+            format_line(name, rows[name])
+            if name in rows
+            else f"{name:{name_width}s}  {result['status']}: {result['reason']}"
+        )
+
+    return "\n".join(
+        [format_line("candidate", columns), *(format_candidate(name, result) for name, result in results.items())]
+    )
+
+
+def format_ratio(numerator: Result, denominator: Result, key: str = "seconds") -> str:
+    """Format the median per-round ratio of two results, such as `1.25x`."""
+    return f"{median_ratio(numerator[key], denominator[key]):.2f}x" if key in numerator and key in denominator else "–"
+
+
+def print_report(name: str, options: argparse.Namespace, columns: Columns, results: Mapping[str, Result]) -> None:
+    """Print the results as a table, followed by one line of JSON.
+
+    Raises:
+        SystemExit: A candidate failed. A missing library does not count as a failure.
+    """
+    print(format_table(columns, results))
+    print(json.dumps({"benchmark": name, **vars(options), "results": results}, default=str))
+    if any(result["status"] not in ("measured", "missing") for result in results.values()):
+        raise SystemExit(1)

@@ -1,0 +1,184 @@
+"""Figures for the benchmark commands, in the style of the reports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors
+from llama_c4.storage.metrics import formatting
+from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS, get_line_style
+from llama_c4.studies.report.plotting.render import Axes, render_custom_png
+from llama_c4.tools.profiling.interleave import Result
+from llama_c4.tools.profiling.records import CandidateResult
+
+logger = get_logger(__name__)
+
+COMPILE_LABELS = {False: "eager", True: "compiled"}
+
+
+def write_figure(path: Path, image: bytes) -> None:
+    """Write a PNG file atomically and log its path.
+
+    Raises:
+        TrainingError: The file cannot be written.
+    """
+    with explain_write_errors(path, needed_bytes=len(image)), atomic_write(path) as file:
+        file.write(image)
+    logger.info(f"figure: {path}")
+
+
+def render_tuning_figure(candidates: Sequence[CandidateResult]) -> bytes:
+    """Plot throughput and memory against micro-batch size, for eager and compiled runs.
+
+    Each candidate is one combination of settings; its `rate` is tokens per second, or 0 if it failed or used too much
+    memory. Such rejected candidates are marked on the x axis. Candidates that vary more than the micro-batch size and
+    compilation are drawn as dots.
+    """
+    return render_custom_png("Training throughput by micro-batch size", lambda axes: _draw_tuning(axes, candidates))
+
+
+def _draw_tuning(axes: Axes, candidates: Sequence[CandidateResult]) -> None:
+    for index, (is_compiled, name) in enumerate(COMPILE_LABELS.items()):
+        measured = [
+            candidate
+            for candidate in candidates
+            if bool(candidate.settings["runtime.compile"]) is is_compiled and candidate.rate
+        ]
+        grid_candidates, variations = (
+            [candidate for candidate in measured if len(candidate.settings) == 2],
+            [candidate for candidate in measured if len(candidate.settings) > 2],
+        )
+        colour = LIGHT_COLORS[f"s{index}"]
+        if grid_candidates:
+            axes.plot(
+                list(map(_micro_batch_size, grid_candidates)),
+                [candidate.rate for candidate in grid_candidates],
+                color=colour,
+                marker=MARKERS[index],
+                label=name,
+            )
+        axes.plot(
+            list(map(_micro_batch_size, variations)),
+            [candidate.rate for candidate in variations],
+            ".",
+            color=colour,
+            alpha=0.6,
+        )
+    _draw_rejected(axes, [candidate for candidate in candidates if not candidate.rate])
+    _draw_memory(
+        axes,
+        [
+            candidate
+            for candidate in candidates
+            if len(candidate.settings) == 2 and candidate.result.get("peak_memory_bytes")
+        ],
+    )
+    sizes = sorted({_micro_batch_size(candidate) for candidate in candidates})
+    axes.set_xscale("log", base=2)
+    axes.set_xticks(sizes, [str(size) for size in sizes])
+    axes.set(xlabel="micro-batch size (sequences)", ylabel="targets per second")
+    axes.set_ylim(0, 1.3 * max(candidate.rate for candidate in candidates))
+    axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
+
+
+def _draw_rejected(axes: Axes, rejected: Sequence[CandidateResult]) -> None:
+    """Mark each rejected micro-batch size on the x axis, with the reason."""
+    reasons: dict[int, list[str]] = {}
+    for candidate in rejected:
+        reason = candidate.result["status"].replace("measured", "memory").replace("_", " ")
+        reasons.setdefault(_micro_batch_size(candidate), []).append(
+            f"{COMPILE_LABELS[bool(candidate.settings['runtime.compile'])]}: {reason}"
+        )
+    if not reasons:
+        return
+    transform = axes.get_xaxis_transform()
+    (marks,) = axes.plot(list(reasons), [0.02] * len(reasons), "x", color=LIGHT_COLORS["alarm"], label="rejected")
+    marks.set_transform(transform)
+    for size, texts in reasons.items():
+        text = "\n".join(dict.fromkeys(texts))
+        axes.annotate(text, (size, 0.05), xycoords=transform, ha="center", fontsize="x-small", rotation=90)
+
+
+def _draw_memory(axes: Axes, measured: Sequence[CandidateResult]) -> None:
+    """Draw peak memory as dotted lines on a second y axis, if it was measured."""
+    if not measured:
+        return
+    memory_axes = axes.twinx()
+    memory_axes.grid(visible=False)
+    for index, is_compiled in enumerate(COMPILE_LABELS):
+        group = [candidate for candidate in measured if bool(candidate.settings["runtime.compile"]) is is_compiled]
+        peaks = [candidate.result["peak_memory_bytes"] / 2**30 for candidate in group]
+        memory_axes.plot(
+            list(map(_micro_batch_size, group)),
+            peaks,
+            ":.",
+            color=LIGHT_COLORS[f"s{index}"],
+            linewidth=1.2,
+            markersize=5,
+        )
+    memory_axes.set(ylabel="memory (GiB)", ylim=(0, 1.6 * memory_axes.dataLim.y1))  # below the legend
+    axes.plot([], [], ":.", color=LIGHT_COLORS["muted"], label="memory")
+
+
+def _micro_batch_size(candidate: CandidateResult) -> int:
+    return candidate.settings["training.micro_batch_size"]
+
+
+def render_throughput_figure(candidates: Mapping[str, Sequence[CandidateResult]]) -> bytes:
+    """Plot throughput against batch size.
+
+    Args:
+        candidates: The successfully measured batch sizes of each configuration.
+    """
+    return render_custom_png("Training throughput by batch size", lambda axes: _draw_throughput(axes, candidates))
+
+
+def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResult]]) -> None:
+    for index, (label, series) in enumerate(candidates.items()):
+        style, sizes, throughputs = (
+            get_line_style(index),
+            list(map(_micro_batch_size, series)),
+            [candidate.rate for candidate in series],
+        )
+        (line,) = axes.plot(sizes, throughputs, color=LIGHT_COLORS[style.colour], marker=style.marker, label=label)
+        line.set_dashes(style.dashes or (1, 0))
+    sizes = sorted({_micro_batch_size(candidate) for series in candidates.values() for candidate in series})
+    axes.set_xscale("log", base=2)
+    axes.set_xticks(sizes, [str(size) for size in sizes])
+    axes.set(xlabel="batch size per model (sequences)", ylabel="targets per second")
+    axes.legend(frameon=False, fontsize="x-small", ncols=2)
+    headroom = 1.15 + 0.1 * ((len(candidates) + 1) // 2)  # for the legend
+    axes.set_ylim(0, headroom * max(candidate.rate for series in candidates.values() for candidate in series))
+    axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
+
+
+def render_packed_figure(results: Mapping[int, Mapping[str, Result]]) -> bytes:
+    """Plot the time per update as one stacked bar per candidate, labeled with its throughput.
+
+    Args:
+        results: Number of workers → candidate → result.
+    """
+    return render_custom_png("Time per update", lambda axes: _draw_phases(axes, results))
+
+
+def _draw_phases(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> None:
+    bars = {
+        f"{name}\n{count} workers": result
+        for count, by_candidate in results.items()
+        for name, result in by_candidate.items()
+        if result["status"] == "measured"
+    }
+    heights = [0.0] * len(bars)
+    for index, phase in enumerate(next(iter(bars.values()))["part_seconds"]):
+        milliseconds = [1000 * result["part_seconds"][phase] for result in bars.values()]
+        name = phase.replace("_", " and ")  # forward_backward
+        axes.bar(range(len(bars)), milliseconds, bottom=heights, width=0.7, color=LIGHT_COLORS[f"s{index}"], label=name)
+        heights = [height + increment for height, increment in zip(heights, milliseconds, strict=True)]
+    for position, (height, result) in enumerate(zip(heights, bars.values(), strict=True)):
+        rate = f"{formatting.format_compact(result['targets_per_second'])}/s"
+        axes.annotate(rate, (position, height), (0, 3), textcoords="offset points", ha="center", fontsize="small")
+    axes.set_xticks(range(len(bars)), list(bars), fontsize="x-small")
+    axes.grid(visible=False, axis="x")
+    axes.set(ylabel="milliseconds", ylim=(0, 1.45 * max(heights)))

@@ -1,0 +1,158 @@
+"""Benchmark simulated decentralized training: N model replicas (workers) batched into one forward pass ("packed").
+
+The packed workers are compared with the same workers run sequentially, and with one ordinary (synchronous) model. All
+three candidates use the same global batch and initial weights. The sequential and the packed workers do the same
+computation, which their losses confirm. The synchronous model processes the whole batch as one micro-batch. See
+`timed_run` for the measurement and `time_breakdown` for the breakdown by phase.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, cast
+
+from pydantic import ValidationError
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import PackedConfig, RunConfig
+from llama_c4.config.validation.rules import check_rules
+from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import append_json_line
+from llama_c4.tools.profiling.cli import Columns, format_ratio, format_table
+from llama_c4.tools.profiling.interleave import Result
+from llama_c4.tools.profiling.measure import measure_runs
+from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol, build_single_model_config
+from llama_c4.tools.profiling.records import check_output_writable
+
+logger = get_logger(__name__)
+
+NUM_WORKERS = (4, 8)
+PHASES = ("forward_backward", "clip", "mix", "optimizer", "rest")
+
+
+def run_packed_benchmark(
+    overrides: Sequence[str],
+    protocol: TimingProtocol,
+    *,
+    num_workers: Sequence[int],
+    records: Path,
+    profile: Path | None,
+) -> int:
+    """Run `llama-c4 benchmark-packed`: measure, print, record and plot every candidate.
+
+    Args:
+        overrides: Config overrides, as for `llama-c4 train`. If they select a single model, `topology=packed4_awc`
+            (four workers, adapt-while-combine gossip) is added.
+        protocol: Timing settings.
+        num_workers: Worker counts to measure. If empty, uses the topology's count, or 4 and 8 if it is not packed.
+        records: File to append the results to. The figure is written next to it.
+        profile: Folder for each candidate's profiler trace and operator table.
+
+    Returns:
+        0, or 1 if a candidate failed.
+
+    Raises:
+        ConfigError: The config is incompatible with a worker count.
+        TrainingError: The results cannot be written.
+    """
+    config = compose_config(overrides)
+    if not isinstance(config.topology, PackedConfig):
+        packed_overrides = _build_packed_overrides(config.training.batch_tokens, config.model.context_length)
+        config, num_workers = compose_config([*overrides, *packed_overrides]), num_workers or NUM_WORKERS
+    worker_counts = num_workers or [cast("PackedConfig", config.topology).num_workers]
+    configs = {count: replace_num_workers(config, count) for count in dict.fromkeys(worker_counts)}
+    check_output_writable(records, profile)
+    results: dict[int, dict[str, Result]] = {}
+    for count, worker_config in configs.items():
+        folder = None if profile is None else profile / f"{count}-workers"
+        results[count] = measure_runs(build_candidates(worker_config, profile=folder), protocol)
+        print(f"{count} workers, {worker_config.training.batch_tokens:,} targets per update")
+        print(format_table(build_columns(results[count]), results[count]), flush=True)
+        for name, result in results[count].items():
+            metadata = {"benchmark": "packed", "overrides": list(overrides), "num_workers": count, "candidate": name}
+            append_json_line(records, metadata | result)
+    succeeded = [
+        result["status"] == "measured" for by_candidate in results.values() for result in by_candidate.values()
+    ]
+    if not any(succeeded):
+        return 1
+    if profile is not None:
+        logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
+    # Imported late so that the benchmark subprocesses do not load matplotlib.
+    from llama_c4.tools.profiling.figures import render_packed_figure, write_figure
+
+    write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
+    return int(not all(succeeded))
+
+
+def _build_packed_overrides(batch_tokens: int, context_length: int) -> list[str]:
+    """Build the overrides that turn a single-model run into four packed workers with the same global batch."""
+    micro_batch_size = max(1, batch_tokens // (4 * context_length))
+    return [
+        "topology=packed4_awc",
+        f"training.batch_tokens={batch_tokens}",
+        f"training.micro_batch_size={micro_batch_size}",
+    ]
+
+
+def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
+    """Return the config with a different number of workers, adjusting the micro-batch to keep the global batch.
+
+    Raises:
+        ConfigError: The batch is not divisible among the workers, or another setting is incompatible.
+    """
+    topology = cast("PackedConfig", config.topology)
+    errors = []
+    if topology.streams != "split":
+        errors.append(
+            f"topology.streams={topology.streams} gives every worker a full batch, which cannot be compared with a "
+            "single model. Set topology.streams=split."
+        )
+    if topology.adaptive_consensus is not None:
+        errors.append("topology.adaptive_consensus is not supported by sequential workers. Choose another topology.")
+    if topology.local_steps > 1 or topology.outer is not None:
+        errors.append(
+            "topology.local_steps and topology.outer are not supported by sequential workers. Choose another topology."
+        )
+    micro_batch_size = max(1, config.training.batch_tokens // (num_workers * config.model.context_length))
+    try:
+        topology = dataclasses.replace(cast("Any", topology), num_workers=num_workers)
+    except ValidationError as error:
+        raise ConfigError(f"topology.num_workers={num_workers}: {error.errors()[0]['msg'].lower()}") from error
+    new_config = apply_settings(config, {"topology": topology, "training.micro_batch_size": micro_batch_size})
+    if errors := errors or check_rules(new_config):
+        raise ConfigError(*errors)
+    return new_config
+
+
+def build_candidates(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun]:
+    """Build the packed, sequential and synchronous candidates for a packed run."""
+    batch_sequences = config.training.batch_tokens // config.model.context_length
+    synchronous = apply_settings(build_single_model_config(config, 0), {"training.micro_batch_size": batch_sequences})
+    batch_workers = config.runtime.batch_workers is not False  # on a CPU, auto would run the workers sequentially
+    runs = {
+        "packed": MeasuredRun(apply_settings(config, {"runtime.batch_workers": batch_workers})),
+        "sequential": MeasuredRun(config, is_sequential=True),
+        "synchronous": MeasuredRun(synchronous),
+    }
+    return {name: dataclasses.replace(run, profile=profile and profile / name) for name, run in runs.items()}
+
+
+def build_columns(results: Mapping[str, Result]) -> Columns:
+    """Build the table columns: throughput, speedup of packing, time per phase, peak memory and loss."""
+
+    def build_phase_formatter(phase: str) -> Callable[[Result], str]:
+        return lambda row: f"{1000 * row['part_seconds'][phase]:.2f}"
+
+    return {
+        "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
+        # "windows" holds the throughput of each timing window.
+        "packed speedup": lambda row: format_ratio(results["packed"], row, "windows"),
+        **{f"{phase.replace('_', '-')} ms": build_phase_formatter(phase) for phase in PHASES},
+        "peak MiB": lambda row: "" if row["peak_memory_bytes"] is None else f"{row['peak_memory_bytes'] / 2**20:.0f}",
+        "last loss": lambda row: f"{row['losses'][-1]:.5f}",
+    }

@@ -1,0 +1,165 @@
+"""Benchmark training throughput by model size, context length and batch size, up to the largest batch that fits.
+
+Each configuration in the sweep becomes one line in the figure and one row in the table. Every update consists
+of one micro-batch per model, whose size is doubled until memory runs out. The parent process does not import torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.sweep import Job, plan_sweep
+from llama_c4.config.workers import num_data_shards
+from llama_c4.log import get_logger
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.tools.profiling.cli import Columns, format_table
+from llama_c4.tools.profiling.interleave import Result
+from llama_c4.tools.profiling.measure import measure_runs
+from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tools.profiling.records import (
+    LARGEST_MEMORY_SHARE,
+    CandidateResult,
+    add_record,
+    check_output_writable,
+    get_machine_settings,
+)
+from llama_c4.tools.profiling.tuner import format_result
+
+logger = get_logger(__name__)
+
+INITIAL_SIZE = 4
+"""First micro-batch size, in sequences."""
+SIZE_KEY = "training.micro_batch_size"
+SWEPT_KEYS = ("training.batch_tokens", SIZE_KEY)
+COLUMNS: Columns = {
+    "sequences": lambda row: f"{row['sequences']}",
+    "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
+    "utilization": lambda row: f"{row['utilization']:.0%}",
+    "GiB": lambda row: _format_gib(row["peak_memory_bytes"]),
+    "max sequences": lambda row: f"{'' if row['is_full'] else '≥ '}{row['most_sequences']}",
+    "GiB at max": lambda row: _format_gib(row["most_bytes"]),
+}
+
+
+def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol, *, records: Path) -> int:
+    """Run `llama-c4 benchmark-throughput`: measure, print, record and plot the throughput at every batch size.
+
+    Args:
+        overrides: The configurations, in sweep syntax (comma-separated values).
+        protocol: Timing settings.
+        records: File to append the results to. The figure is written next to it.
+
+    Returns:
+        0 on success, 130 after Ctrl-C, and 1 if a configuration has no result or stopped for a reason other than memory
+        or time.
+
+    Raises:
+        ConfigError: A configuration is invalid, or its batch size cannot be varied.
+        TrainingError: The results cannot be written.
+    """
+    jobs = plan_sweep(overrides)
+    _check_jobs(jobs)
+    check_output_writable(records)
+    results_by_config: dict[str, list[CandidateResult]] = {}
+    is_interrupted = False
+    try:
+        for job in jobs:
+            name = job.label if len(jobs) > 1 else "recipe"
+            _sweep_batch_sizes(job, name, protocol, records, results_by_config.setdefault(name, []))
+    except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
+        is_interrupted = True
+        logger.info("\ninterrupted; results so far:")
+    print(
+        format_table(
+            COLUMNS,
+            {label: _summarize_recipe(candidates) for label, candidates in results_by_config.items() if candidates},
+        )
+    )
+    measured = {
+        label: successful
+        for label, candidates in results_by_config.items()
+        if (successful := [candidate for candidate in candidates if candidate.rate])
+    }
+    if measured:
+        # Imported late so that the benchmark subprocesses do not load matplotlib.
+        from llama_c4.tools.profiling.figures import render_throughput_figure, write_figure
+
+        write_figure(records.with_name("benchmark-throughput.png"), render_throughput_figure(measured))
+    if is_interrupted:
+        return EXIT_INTERRUPTED
+    ended_normally = [
+        candidates[0].rate and (_is_out_of_memory(candidates[-1]) or candidates[-1].result["status"] == "time_out")
+        for candidates in results_by_config.values()
+    ]
+    return int(not all(ended_normally))
+
+
+def _check_jobs(jobs: Sequence[Job]) -> None:
+    user_keys = {key for job in jobs for key in read_overrides(job.overrides).values}
+    if conflicts := [key for key in SWEPT_KEYS if key in user_keys]:
+        raise ConfigError(f"{conflicts[0]}: this benchmark varies the batch size itself. Remove the override.")
+    for job in jobs:
+        MeasuredRun(job.config)
+        if isinstance(job.config.trainer, FullBatchConfig):
+            raise ConfigError(
+                "trainer=full_batch: the batch is always the whole fixed set. Use `llama-c4 benchmark` instead."
+            )
+
+
+def _sweep_batch_sizes(
+    job: Job, name: str, protocol: TimingProtocol, records: Path, candidates: list[CandidateResult]
+) -> None:
+    """Measure one configuration, doubling the batch size until a measurement fails (its `rate` is 0)."""
+    size = INITIAL_SIZE
+    while not candidates or candidates[-1].rate:
+        print(f"{name}, {size} sequences: ", end="", flush=True)
+        config = replace_micro_batch_size(job.config, size)
+        run = MeasuredRun(config, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
+        result = measure_runs({"run": run}, protocol)["run"]
+        candidate = CandidateResult({SIZE_KEY: size}, result | {"machine_settings": get_machine_settings(config)})
+        candidates.append(candidate)
+        print(format_result(candidate), flush=True)
+        add_record(records, job.overrides, candidate.settings, candidate.result)
+        size *= 2
+
+
+def replace_micro_batch_size(config: RunConfig, size: int) -> RunConfig:
+    """Return the config with updates of one micro-batch of `size` sequences per model."""
+    batch_tokens = size * config.model.context_length * num_data_shards(config.topology)
+    return apply_settings(config, {"training.micro_batch_size": size, "training.batch_tokens": batch_tokens})
+
+
+def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:
+    """Summarize a configuration's fastest and largest batch sizes, or its failure.
+
+    `most_sequences` and `most_bytes` are the size and peak memory of the largest measured batch. `is_full` is True if
+    the next larger batch ran out of memory.
+    """
+    measured = [candidate for candidate in candidates if candidate.rate]
+    if not measured:
+        reason = candidates[0].result.get(
+            "reason", f"{INITIAL_SIZE} sequences need more than {LARGEST_MEMORY_SHARE:.0%} of the memory"
+        )
+        return {"status": candidates[0].result["status"].replace("measured", "memory"), "reason": reason}
+    best, largest = max(measured, key=lambda candidate: candidate.rate), measured[-1]
+    largest_info = {"most_sequences": largest.settings[SIZE_KEY], "most_bytes": largest.result["peak_memory_bytes"]}
+    return {
+        **best.result,
+        "sequences": best.settings[SIZE_KEY],
+        **largest_info,
+        "is_full": _is_out_of_memory(candidates[-1]),
+    }
+
+
+def _is_out_of_memory(candidate: CandidateResult) -> bool:
+    """Check whether a batch ran out of memory. A killed process counts: the OOM killer is the likely cause."""
+    return not candidate.rate and candidate.result["status"] in ("measured", "device_memory", "host_memory", "killed")
+
+
+def _format_gib(num_bytes: int | None) -> str:
+    return "" if num_bytes is None else f"{num_bytes / 2**30:.2f}"

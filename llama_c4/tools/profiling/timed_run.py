@@ -1,0 +1,243 @@
+"""Time one training run for a benchmark, using the real training loop. Runs in the candidate's process."""
+
+from __future__ import annotations
+
+import dataclasses
+import statistics
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from itertools import pairwise
+from typing import Any, final
+
+import torch
+
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.schema import ModelConfig, PackedConfig, RunConfig
+from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.data.batch import Batch
+from llama_c4.data.loading.worker_streams import SharedStream, SplitStream
+from llama_c4.model.accounting import flops_per_target
+from llama_c4.model.ops.linear import emulates_bfloat16, get_matmul_dtype
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.build import (
+    build_engine,
+    build_exact_runtime,
+    build_training_stream,
+    count_micro_step_blocks,
+    describe_tuning_setup,
+)
+from llama_c4.run.data_checks import open_run_cache
+from llama_c4.run.estimate import build_plan_without_schedule_checks, estimate_run_memory
+from llama_c4.run.memory_fit import resolve_auto
+from llama_c4.run.replica import NoCheckpoints
+from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
+from llama_c4.runtime.environment_record import describe_environment
+from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory
+from llama_c4.runtime.stop_signals import StopRequest
+from llama_c4.tools.profiling.cpu_budget import BenchmarkSize, fit_to_cpu_budget
+from llama_c4.tools.profiling.interleave import Result, Turns
+from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tools.profiling.sequential_workers import SequentialWorkers
+from llama_c4.tools.profiling.stopwatch import PROFILED_UPDATES, Stopwatch
+from llama_c4.tools.profiling.time_breakdown import PhaseTimer, TimedEngine
+from llama_c4.tools.profiling.workload import random_batch
+from llama_c4.trainer.engine import Engine, Record, StepOutcome
+from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.loop import Logger, Stream, train
+from llama_c4.training_plan import Progress, TrainingPlan, Update
+
+
+@final
+class SyntheticBlocks:
+    """One update's worth of random tokens, kept on the device so that data loading is not measured."""
+
+    def __init__(self, model: ModelConfig, batch_tokens: int, device: torch.device) -> None:
+        self._rows = batch_tokens // model.context_length
+        batch = random_batch(model, self._rows, torch.Generator().manual_seed(0))
+        self._tokens, self._targets = batch.tokens.to(device), batch.targets.to(device)
+
+    def batch(self, first: int, count: int) -> Batch:
+        """Return `count` sequences from stream position `first`. Every update gets the same sequences."""
+        rows = slice(first % self._rows, first % self._rows + count)
+        tokens, targets = self._tokens[rows], self._targets[rows]
+        return Batch(tokens, targets, targets.numel())
+
+
+def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
+    """Build a stream of random tokens in the shape that the engine expects, with a worker dimension if needed."""
+    blocks: Any = SyntheticBlocks(config.model, config.training.batch_tokens, device)
+    if not isinstance(config.topology, PackedConfig):
+        return blocks
+    stream_class = SplitStream if config.topology.streams == "split" else SharedStream
+    return stream_class(blocks, config.topology.num_workers)
+
+
+@final
+class CallbackLogger:
+    """Implementation of the loop's `Logger` protocol that calls a function after each update."""
+
+    def __init__(self, on_update: Callable[[Update], None]) -> None:
+        self._on_update = on_update
+
+    def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
+        self._on_update(update)
+
+    def log_record(self, record: Record) -> None: ...
+    def phase(self, name: str) -> AbstractContextManager[object]:
+        return nullcontext()
+
+
+def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
+    """Train through the warm-up and the timing windows (groups of updates that are timed as a whole).
+
+    Args:
+        run: The run to measure.
+        protocol: Timing settings.
+        turns: Blocks until this run may time its next window. Benchmarked runs alternate, one window each.
+
+    Returns:
+        Throughput in tokens per second (computed as in training), timings, memory use and hardware utilization.
+    """
+    start, config = time.perf_counter(), run.config
+    runtime = build_exact_runtime(config)
+    tuning_key = describe_tuning_setup(config, runtime)
+    size = BenchmarkSize(config.training.batch_tokens, protocol.warmup, protocol.updates)
+    if run.use_cpu_budget and runtime.device.type == "cpu":
+        size = fit_to_cpu_budget(config, warmup=size.warmup, updates=size.updates, cores=count_usable_threads())
+    updates = size.warmup + protocol.windows * size.updates + (0 if run.profile is None else PROFILED_UPDATES)
+    config = _shorten_run(config, updates, batch_tokens=size.batch_tokens)
+    plan = build_plan_without_schedule_checks(config)
+    _check_memory(config, runtime, run.max_memory_fraction)
+    stream: Stream = (
+        build_training_stream(config, open_run_cache(config), plan, runtime)
+        if protocol.use_real_data
+        else build_synthetic_stream(config, runtime.device)
+    )
+    phase_timer = PhaseTimer(runtime.device)
+    engine: Any = (
+        SequentialWorkers(config, runtime, plan, phase_timer)
+        if run.is_sequential
+        else TimedEngine(_build_calibrated_engine(config, runtime, plan, stream), phase_timer)
+    )
+    phase_timer.install_hooks()
+    stopwatch = Stopwatch(runtime, phase_timer, size, protocol, profile=run.profile, turns=turns)
+    runtime.synchronize()
+    built_time = time.perf_counter()
+    _train(engine, stream, config, plan, stopwatch)
+    result = _build_result(config, runtime, stopwatch, built_time=built_time, updates=size.updates)
+    return {"start_seconds": built_time - start, "tuned_for": tuning_key, **dataclasses.asdict(size), **result}
+
+
+def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:
+    """Run the training loop for a few updates on random tokens, calling `on_update` after each."""
+    config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
+    plan = build_plan_without_schedule_checks(config)
+    stream = build_synthetic_stream(config, runtime.device)
+    _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, CallbackLogger(on_update))
+
+
+def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
+    """Build the run's engine.
+
+    A full-batch engine is calibrated on one gradient, because fixed-point accumulation needs the gradients' scale.
+    """
+    engine = build_engine(config, runtime, plan)
+    if isinstance(engine, FullBatchEngine):
+        first_batch = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
+        engine.calibrate(engine.densify(engine.compute_gradients(first_batch)[1]))
+    return engine
+
+
+def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan, logger: Logger) -> None:
+    """Train through the whole plan without writing any files."""
+    train(
+        engine,
+        stream,
+        plan,
+        Progress(),
+        micro_batch_size=count_micro_step_blocks(config),
+        get_lr=build_lr_function(config.optim, config.lr_schedule, plan),
+        checkpoints=NoCheckpoints(),
+        logger=logger,
+        probes=[],  # callbacks
+        stop=StopRequest(),
+    )
+
+
+def _check_memory(config: RunConfig, runtime: Runtime, max_fraction: float) -> None:
+    """Raise MemoryError (OutOfMemoryError on CUDA) if the estimated memory exceeds this fraction of the device's."""
+    total_bytes, estimated_bytes = (
+        read_total_memory(runtime.device),
+        estimate_run_memory(resolve_auto(config, runtime), runtime.device.type),
+    )
+    if total_bytes is not None and estimated_bytes > max_fraction * total_bytes:
+        error = MemoryError if runtime.device.type == "cpu" else torch.OutOfMemoryError
+        raise error(
+            f"training.micro_batch_size={config.training.micro_batch_size} needs about "
+            f"{estimated_bytes / 2**30:.1f} GiB, more than {max_fraction:.0%} of {total_bytes / 2**30:.1f} GiB; "
+            "not started"
+        )
+
+
+def _build_result(
+    config: RunConfig, runtime: Runtime, stopwatch: Stopwatch, *, built_time: float, updates: int
+) -> Result:
+    """Convert the stopwatch's measurements, over windows of `updates` updates, to a result record."""
+    update_seconds = statistics.median(stopwatch.windows) / updates
+    batch_tokens = config.training.batch_tokens
+    peak_bytes, total_bytes = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
+    phase_seconds = {
+        phase: statistics.median(window[phase] for window in stopwatch.phase_seconds) / updates
+        for phase in stopwatch.phase_seconds[0]
+    }
+    # Workers that do not split the batch each process a full batch.
+    batch_copies = (num_workers(config.topology) or 1) // num_data_shards(config.topology)
+    achieved_flops = batch_copies * batch_tokens / update_seconds * flops_per_target(config.model)
+    first_update_seconds = stopwatch.first_update - built_time
+    return {
+        "targets_per_second": batch_tokens / update_seconds,
+        "windows": [batch_tokens * updates / seconds for seconds in stopwatch.windows],  # targets/s in each window
+        "part_seconds": None if runtime.cuda_graph else phase_seconds,  # a CUDA graph cannot be split into phases
+        "first_update_seconds": first_update_seconds,
+        "compile_seconds": max(0.0, first_update_seconds - update_seconds) if runtime.compile_mode else 0.0,
+        "recompilations": stopwatch.recompilations,
+        "host_syncs_per_update": stopwatch.host_syncs,
+        "losses": stopwatch.losses,
+        "peak_memory_bytes": peak_bytes,
+        "memory_share": None if peak_bytes is None or total_bytes is None else peak_bytes / total_bytes,
+        "allocation_retries": count_allocation_retries(runtime.device),
+        "flops_per_target": flops_per_target(config.model),
+        "flops_per_second": achieved_flops,
+        "utilization": achieved_flops / measure_matmul_flops(runtime),
+        "environment": describe_environment(runtime),
+    }
+
+
+def _shorten_run(config: RunConfig, updates: int, *, batch_tokens: int) -> RunConfig:
+    """Return the config with this batch size and a single epoch of `updates` updates."""
+    run_length = {"tokens_per_parameter": None, "total_tokens": None, "total_updates": updates}
+    epoch_length = {"epoch_tokens_per_parameter": None, "epoch_tokens": None, "epoch_updates": updates}
+    settings = {**run_length, **epoch_length, "batch_tokens": batch_tokens}
+    return apply_settings(config, {f"training.{name}": value for name, value in settings.items()})
+
+
+def measure_matmul_flops(runtime: Runtime, *, seconds: float = 0.3) -> float:
+    """Measure the FLOP/s of a large square matmul in the run's precision, as the reference for utilization.
+
+    The operands are cast in advance. They are random, because a GPU multiplies all-ones matrices faster than realistic
+    ones. The fastest repetition is used, since slower ones reflect other load on a shared machine.
+    """
+    size, device = (8192 if runtime.device.type == "cuda" else 1024), runtime.device
+    with runtime.autocast():
+        # Emulated bfloat16 uses float32 matmuls.
+        dtype = torch.float32 if emulates_bfloat16(device) else get_matmul_dtype(device, runtime.param_dtype)
+    a = torch.randn(size, size, device=device).to(dtype)
+    a @ a
+    runtime.synchronize()
+    times = [time.perf_counter()]
+    while times[-1] - times[0] < seconds:
+        a @ a
+        runtime.synchronize()
+        times.append(time.perf_counter())
+    return 2 * size**3 / min(end - start for start, end in pairwise(times))

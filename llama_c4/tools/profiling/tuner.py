@@ -1,0 +1,363 @@
+"""Autotuner: find the fastest performance settings for a run and save them as the `runtime=tuned` preset.
+
+The tuner never changes the settings that affect the training result (the recipe). A candidate is one combination of
+performance settings, and its `rate` is tokens per second, or 0 if it failed or used too much memory. Each candidate
+runs in its own process and trains full updates at the run's batch size. The tuner first tries every micro-batch size,
+eager and compiled. With --tune, it then varies one extra setting at a time, starting from the best candidate, and keeps
+changes that increase throughput by more than 2%. The parent process does not import torch.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import yaml
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.config.fields import leaves
+from llama_c4.config.formatting import format_count, format_duration
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
+from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.log import get_logger
+from llama_c4.runtime.device_and_precision import resolve_device_type
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.tools.profiling.interleave import median_ratio
+from llama_c4.tools.profiling.measure import measure_runs
+from llama_c4.tools.profiling.preset import build_tuned_overrides, format_overrides, save_preset
+from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tools.profiling.records import (
+    LARGEST_MEMORY_SHARE,
+    CandidateResult,
+    Settings,
+    add_record,
+    check_output_writable,
+    get_machine_settings,
+)
+
+logger = get_logger(__name__)
+
+MICRO_BATCHES = (4, 8, 16, 32, 64, 128)
+RESERVED_RUNS = 3
+"""Time reserved when starting a candidate, in multiples of the longest candidate so far: two runs to compare the
+fastest settings with the baseline, and one for profiling.
+"""
+MIN_SPEEDUP = 1.02
+"""Speedup required to keep an extra setting. Anything smaller is within the timing noise."""
+EXTRA_SETTINGS = ("cuda_graph", "attention", "loss", "batch_workers", "threads", "compile_mode")
+"""Extra `runtime` settings, each tried with all its schema values. `compile_mode` is slow to try, so it is last."""
+SKIPPED_VALUES = ("auto", "math", "reference")
+"""Values that are aliases or reference implementations, and so never the fastest."""
+THREAD_COUNTS = (1, 2, 4, 8, 16)
+
+
+def tune(
+    overrides: Sequence[str],
+    protocol: TimingProtocol,
+    *,
+    tune_extra_settings: bool,
+    budget_minutes: float,
+    on_result: Callable[[CandidateResult], None],
+    on_start: Callable[[Settings], None] = lambda settings: None,
+) -> CandidateResult:
+    """Try candidates until all are measured or the time budget is used up.
+
+    Args:
+        overrides: Config overrides, as for `llama-c4 train`.
+        protocol: Timing settings.
+        tune_extra_settings: Also vary `EXTRA_SETTINGS`, not only the micro-batch size and compilation.
+        budget_minutes: Total time, including the final comparison and profiling. A candidate starts only if enough time
+            remains (see `RESERVED_RUNS`).
+        on_result: Called with each measured candidate.
+        on_start: Called with each candidate's settings before it is measured.
+
+    Returns:
+        The fastest candidate.
+
+    Raises:
+        ConfigError: The config is invalid.
+        TrainingError: No candidate could be measured.
+    """
+    compose_config(overrides)
+    deadline, longest_seconds, num_skipped = time.monotonic() + 60 * budget_minutes, 0.0, 0
+
+    def try_candidate(settings: Settings) -> CandidateResult | None:
+        nonlocal longest_seconds, num_skipped
+        start = time.monotonic()
+        remaining = deadline - start - RESERVED_RUNS * longest_seconds
+        if remaining <= longest_seconds:
+            num_skipped += 1
+            return None
+        on_start(settings)
+        candidate = run_candidate(_apply_settings(overrides, settings), settings, _limit_time(protocol, remaining))
+        if candidate.rate:
+            longest_seconds = max(longest_seconds, time.monotonic() - start)
+        on_result(candidate)
+        return candidate
+
+    results = [candidate for settings in _iter_grid(overrides) if (candidate := try_candidate(settings)) is not None]
+    best = max(results, key=lambda candidate: candidate.rate, default=None)
+    if best is None or not best.rate:
+        reasons = sorted(
+            {
+                f"{candidate.result['status']}: {candidate.result.get('reason', 'too much memory')}"
+                for candidate in results
+            }
+        )
+        if not results:
+            reasons = [f"--budget-minutes {budget_minutes:g} expired before the first candidate started. Increase it."]
+        raise TrainingError("no candidate could be measured" + "".join(f"\n  {reason}" for reason in reasons))
+    for settings in _iter_variations(best, overrides) if tune_extra_settings else ():
+        candidate = try_candidate({**best.settings, **settings})
+        if candidate is not None and candidate.rate > MIN_SPEEDUP * best.rate:
+            best = candidate
+    if num_skipped:
+        logger.info(
+            f"{format_count(num_skipped, 'other candidate')} not tried: "
+            f"--budget-minutes={budget_minutes:g} is too short"
+        )
+    return best
+
+
+def _limit_time(protocol: TimingProtocol, seconds: float) -> TimingProtocol:
+    """Return the protocol with its per-candidate time limit capped at `seconds`."""
+    return replace(protocol, limit_seconds=min(protocol.limit_seconds, max(0.0, seconds)))
+
+
+def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
+    """Yield the micro-batch sizes that fit in an update, eager and compiled, in order of priority.
+
+    The configured settings come first, because they are the baseline. The other sizes follow in ascending order: on a
+    CPU small sizes are fastest, and the largest can take longer than all others together. Candidates with the opposite
+    value of `runtime.compile` come last, since compiling takes minutes on a CPU. User overrides are not varied. Runs
+    whose batch is split among simulated workers and full-batch runs keep their micro-batch size, which their recipe
+    determines.
+    """
+    config, user_keys = compose_config(overrides), _get_user_keys(overrides)
+    batch_sequences = config.training.batch_tokens // config.model.context_length
+    configured_size = config.training.micro_batch_size
+    first_size = min(configured_size, batch_sequences)
+    sizes = [first_size, *(size for size in MICRO_BATCHES if size <= batch_sequences and size != first_size)]
+    is_full_batch = isinstance(config.trainer, FullBatchConfig)
+    if "training.micro_batch_size" in user_keys or num_data_shards(config.topology) > 1 or is_full_batch:
+        sizes = [configured_size]
+    compiles, is_compile_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in user_keys
+    if compiles == "auto":  # resolving runtime.device=auto would need torch
+        compiles = config.runtime.device == "cuda" and not config.runtime.deterministic
+    compile_options = (compiles,) if is_compile_fixed else (compiles, not compiles)
+    for compiled in compile_options:
+        for size in sizes:
+            yield {"training.micro_batch_size": size, "runtime.compile": compiled}
+
+
+def _iter_variations(best: CandidateResult, overrides: Sequence[str]) -> Iterator[Settings]:
+    """Yield single-setting changes that are valid on this device and differ from the best candidate."""
+    user_keys, has_workers = _get_user_keys(overrides), num_workers(compose_config(overrides).topology) is not None
+    environment = best.result["environment"]
+    device = environment["device"].partition(":")[0]
+    for name in EXTRA_SETTINGS:
+        key, values = f"runtime.{name}", [yaml.safe_load(choice) for choice in leaves()[f"runtime.{name}"][0].choices]
+        if name == "threads":
+            values = [number for number in THREAD_COUNTS if number <= count_usable_cores() and device == "cpu"]
+        if key in user_keys or (name == "batch_workers" and not has_workers) or environment.get(name, "") is None:
+            continue
+        for value in values:
+            if value in SKIPPED_VALUES or value == environment.get(name):
+                continue
+            with suppress(ConfigError):
+                compose_config(_apply_settings(overrides, {**best.settings, "runtime.device": device, key: value}))
+                yield {key: value}
+
+
+def run_candidate(
+    overrides: Sequence[str], settings: Settings, protocol: TimingProtocol, profile: Path | None = None
+) -> CandidateResult:
+    """Measure one candidate in its own process."""
+    try:
+        config = compose_config(overrides)
+    except ConfigError as error:
+        return CandidateResult(settings, {"status": "settings", "reason": error.messages[0]})
+    run = MeasuredRun(config, profile=profile, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
+    result = measure_runs({"run": run}, protocol)["run"]
+    return CandidateResult(settings, result | {"machine_settings": get_machine_settings(config)})
+
+
+def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
+    """Return the keys that the user set, which the tuner does not vary."""
+    return read_overrides(overrides).values
+
+
+def _apply_settings(overrides: Sequence[str], settings: Settings) -> list[str]:
+    """Append a candidate's settings to the user's overrides."""
+    user_keys = _get_user_keys(overrides)
+    return [*overrides, *format_overrides({key: value for key, value in settings.items() if key not in user_keys})]
+
+
+def find_baseline(results: Sequence[CandidateResult], config: RunConfig) -> CandidateResult | None:
+    """Find the candidate with the run's configured settings. Returns None if it was not measured successfully."""
+    size = min(config.training.micro_batch_size, config.training.batch_tokens // config.model.context_length)
+    for candidate in results:
+        compiles = config.runtime.compile
+        if candidate.rate and compiles == "auto":
+            compiles = candidate.result["environment"]["device"] != "cpu" and not config.runtime.deterministic
+        if candidate.rate and candidate.settings == {"training.micro_batch_size": size, "runtime.compile": compiles}:
+            return candidate
+    return None
+
+
+def confirm_best(
+    best: CandidateResult,
+    baseline: CandidateResult,
+    overrides: Sequence[str],
+    protocol: TimingProtocol,
+    *,
+    write: Callable[[CandidateResult], None],
+) -> CandidateResult:
+    """Measure the fastest and the baseline settings again, interleaved, to guard against selection bias.
+
+    Returns:
+        `best` if it is faster again or the comparison fails, otherwise `baseline`.
+    """
+    pair = {"best": best, "baseline": baseline}
+    configs = {name: compose_config(_apply_settings(overrides, candidate.settings)) for name, candidate in pair.items()}
+    rerun = measure_runs({name: MeasuredRun(config, use_cpu_budget=True) for name, config in configs.items()}, protocol)
+    for name, candidate in pair.items():
+        write(
+            CandidateResult(candidate.settings, rerun[name] | {"machine_settings": get_machine_settings(configs[name])})
+        )
+    if failed := [f"{name}: {result['status']}" for name, result in rerun.items() if result["status"] != "measured"]:
+        logger.info(f"could not compare with the configured settings: {', '.join(failed)}")
+        return best
+    speedup = median_ratio(rerun["best"]["windows"], rerun["baseline"]["windows"])
+    print(
+        f"rerun against the configured settings ({' '.join(format_overrides(baseline.settings))}): "
+        f"{speedup:.2f}x as fast"
+    )
+    return best if speedup > 1 else baseline
+
+
+def run_benchmark(
+    overrides: list[str],
+    protocol: TimingProtocol,
+    *,
+    tune_extra_settings: bool,
+    budget_minutes: float,
+    records: Path,
+    profile: Path | None,
+) -> int:
+    """Run `llama-c4 benchmark`: print and record every candidate, and save the fastest as `runtime=tuned`.
+
+    Returns:
+        0, or 130 after Ctrl-C, in which case the best candidate so far is saved.
+
+    Raises:
+        ConfigError: The config is invalid, or the device is unavailable.
+        TrainingError: No candidate could be measured, or the results cannot be written.
+    """
+    results: list[CandidateResult] = []
+
+    def write(candidate: CandidateResult) -> None:
+        add_record(records, overrides, candidate.settings, candidate.result)
+
+    def on_start(settings: Settings) -> None:
+        print(f"{_format_settings(settings):50s} ", end="", flush=True)
+
+    def on_result(candidate: CandidateResult) -> None:
+        results.append(candidate)
+        print(format_result(candidate), flush=True)
+        write(candidate)
+
+    resolve_device_type(compose_config(overrides).runtime.device)
+    check_output_writable(records, profile)
+    deadline = time.monotonic() + 60 * budget_minutes
+    overrides = [override for override in overrides if override != "runtime.compile=auto"]  # auto lets the tuner choose
+    num_candidates = len(list(_iter_grid(overrides)))
+    summary = (
+        f"{format_count(num_candidates, 'candidate')}"
+        f"{' and variations of the best' if tune_extra_settings else ''}, a few "
+        f"updates each"
+    )
+    logger.info(f"{summary}; time limit {format_duration(60 * budget_minutes)} in total (--budget-minutes)")
+    try:
+        best = tune(
+            overrides,
+            protocol,
+            tune_extra_settings=tune_extra_settings,
+            budget_minutes=budget_minutes,
+            on_result=on_result,
+            on_start=on_start,
+        )
+        baseline = find_baseline(results, compose_config(overrides))
+        if baseline is not None and baseline is not best:
+            rerun_protocol = _limit_time(protocol, (deadline - time.monotonic()) / 2)
+            best = confirm_best(best, baseline, overrides, rerun_protocol, write=write)
+    except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
+        if not any(candidate.rate for candidate in results):
+            raise
+        logger.info(f"\ninterrupted: using the fastest of the {len(results)} candidates tried so far")
+        _save_best(max(results, key=lambda candidate: candidate.rate), results, overrides, records)
+        return EXIT_INTERRUPTED
+    _save_best(best, results, overrides, records)
+    if profile is not None:
+        short_protocol = replace(protocol, windows=1, updates=1)
+        _profile(best, overrides, _limit_time(short_protocol, deadline - time.monotonic()), profile)
+    return 0
+
+
+def _save_best(
+    best: CandidateResult, results: Sequence[CandidateResult], overrides: Sequence[str], records: Path
+) -> None:
+    """Save the best candidate as a preset, print the training command and plot all candidates."""
+    measured_tokens, batch_tokens = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
+    if measured_tokens < batch_tokens:
+        print(
+            f"measured with {measured_tokens:,} targets per update, "
+            f"because {batch_tokens:,} would take too long on this CPU"
+        )
+    print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
+    if isinstance(compose_config(overrides).model, CustomModelConfig):
+        print("a custom model is assumed to need 6 FLOPs per parameter and target; attention and sparsity are ignored")
+    settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
+    path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
+    print(f"best: {' '.join(format_overrides(best.settings))}; saved as {path}; to train with it:")
+    print(f"  llama-c4 train {shlex.join(build_tuned_overrides(overrides))}")
+    # Imported late so that the benchmark subprocesses do not load matplotlib.
+    from llama_c4.tools.profiling.figures import render_tuning_figure, write_figure
+
+    write_figure(records.with_name("benchmark.png"), render_tuning_figure(results))
+
+
+def _profile(best: CandidateResult, overrides: Sequence[str], protocol: TimingProtocol, folder: Path) -> None:
+    """Profile the best candidate. Raises `TrainingError` on failure."""
+    profiled = run_candidate(_apply_settings(overrides, best.settings), best.settings, protocol, folder).result
+    if profiled["status"] != "measured":
+        raise TrainingError(f"--profile: {profiled['status']}: {profiled['reason']}")
+    logger.info(
+        f"profile: {folder / 'trace.json'} (for chrome://tracing or ui.perfetto.dev), {folder / 'operators.txt'}"
+    )
+
+
+def _format_settings(settings: Settings) -> str:
+    return " ".join(override.split(".", 1)[1] for override in format_overrides(settings))
+
+
+def format_result(candidate: CandidateResult) -> str:
+    """Format a candidate's result, to be printed after its settings."""
+    result = candidate.result
+    if result["status"] != "measured":
+        return f"{result['status']}: {result.get('reason', '')}"
+    memory = "" if result["peak_memory_bytes"] is None else f"  {result['peak_memory_bytes'] / 2**30:.2f} GiB"
+    rejected = "" if candidate.rate else "  too much memory"
+    compiling = f", compiling {result['compile_seconds']:.1f} s" if result["compile_seconds"] else ""
+    recompilations = f", {result['recompilations']} recompilations" if result["recompilations"] else ""
+    return (
+        f"{result['targets_per_second']:>12,.0f} targets/s{memory}  {result['utilization']:.0%} utilization  "
+        f"startup {result['start_seconds']:.1f} s{compiling}{recompilations}{rejected}"
+    )

@@ -1,1 +1,0 @@
-"""Communication topologies and gossip averaging for decentralized training."""

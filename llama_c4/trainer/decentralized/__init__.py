@@ -1,0 +1,1 @@
+"""Decentralized training: communication graphs, gossip averaging and the engines of packed workers."""

@@ -1,0 +1,113 @@
+"""Gossip between ranks: send the rows that other ranks need, and mix with the rows that arrive.
+
+Sparse rounds use point-to-point messages between the ranks of peers (see `routes`), so no other rank has to take part.
+The global mean is one all-reduce. Transfers run in the background between `post` and `wait`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from llama_c4.config.workers import select_rank_workers
+from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.runtime.distributed.watchdog import wait_for_all
+from llama_c4.trainer.decentralized.rounds import Mean, NoMixing, Round
+from llama_c4.trainer.decentralized.routes import plan_routes
+
+
+@dataclass(frozen=True)
+class _Transfer:
+    """The messages in flight, and the arguments for `gossip_mixing.mix_` once they have arrived."""
+
+    requests: Sequence[dist.Work]
+    local_round: Round
+    received: Tensor | None
+
+
+class Exchange:
+    """Moves rows of [n, D] tensors between the ranks, each of which holds n of the N workers.
+
+    Attributes:
+        workers: The workers of this rank.
+    """
+
+    def __init__(self, ranks: Ranks, num_workers: int) -> None:
+        self.workers = select_rank_workers(num_workers, ranks.rank, ranks.size)
+        self._ranks, self._num_workers = ranks, num_workers
+        self._transfer: _Transfer | None = None
+
+    @property
+    def is_posted(self) -> bool:
+        """True between `post` and `wait`."""
+        return self._transfer is not None
+
+    @torch.no_grad()
+    def post(self, rows: Tensor, round: Round) -> None:
+        """Start the transfers of a round. All ranks must post the same rounds in the same order.
+
+        Args:
+            rows: This rank's parameters, [n, D]. They are the send buffers, so they must not change until `wait`.
+        """
+        assert self._transfer is None
+        if isinstance(round, NoMixing):
+            self._transfer = _Transfer((), round, None)
+        elif isinstance(round, Mean):
+            total = rows.sum(dim=0, keepdim=True)
+            self._transfer = _Transfer([dist.all_reduce(total, async_op=True)], round, total)
+        else:
+            routes = plan_routes(round, self._num_workers, self.workers)
+            received = rows.new_empty(len(routes.sources), rows.shape[1])
+            self._ranks.connect_device(rows.device)  # NCCL requires all ranks to take part in a group's first call
+            # Receives come first: gloo sends data only once the receiver has announced its buffer, and an
+            # announcement that is queued behind this rank's own data would make the two directions take turns.
+            requests = self._start(
+                [dist.P2POp(dist.irecv, row, source) for row, source in zip(received, routes.sources, strict=True)]
+                + [dist.P2POp(dist.isend, rows[row], destination) for row, destination in routes.sends]
+            )
+            self._transfer = _Transfer(requests, routes.local_round, received if routes.sources else None)
+
+    def wait(self) -> tuple[Round, Tensor | None]:
+        """Wait for the posted receives and sends, and return the `round` and `received` arguments of `mix_`."""
+        transfer, self._transfer = self._transfer, None
+        assert transfer is not None
+        wait_for_all(transfer.requests)
+        if isinstance(transfer.local_round, Mean) and transfer.received is not None:
+            transfer.received.div_(self._num_workers)
+        return transfer.local_round, transfer.received
+
+    @torch.no_grad()
+    def gather(self, rows: Tensor) -> Tensor | None:
+        """Collect all ranks' rows [n, ...] in rank 0's host memory, [N, ...]. Return None on the other ranks.
+
+        Rows travel one at a time, so rank 0's device needs room for only one more row.
+        """
+        self._ranks.connect_device(rows.device)
+        if not self._ranks.is_rank_zero:
+            for row in rows.split(1):
+                wait_for_all(self._start([dist.P2POp(dist.isend, row.contiguous(), 0)]))
+            return None
+        gathered = torch.empty(self._num_workers, *rows.shape[1:], dtype=rows.dtype, device="cpu")
+        gathered[: len(rows)] = rows
+        row = rows.new_empty(1, *rows.shape[1:])
+        for worker in range(len(rows), self._num_workers):
+            wait_for_all(self._start([dist.P2POp(dist.irecv, row, worker // len(rows))]))
+            gathered[worker : worker + 1] = row
+        return gathered
+
+    @torch.no_grad()
+    def broadcast(self, rows: Tensor, worker: int) -> Tensor:
+        """Return one worker's row on every rank, [1, D], given each rank's own rows [n, D]."""
+        owner, index = divmod(worker, len(rows))
+        row = rows[index : index + 1] if worker in self.workers else rows.new_empty(1, rows.shape[1])
+        dist.broadcast(row, src=owner)
+        return row
+
+    def _start(self, operations: list[dist.P2POp]) -> Sequence[dist.Work]:
+        # After an abort, torch would raise inside the batch and leave NCCL unusable for the process's later runs.
+        self._ranks.report_progress()
+        return dist.batch_isend_irecv(operations) if operations else ()

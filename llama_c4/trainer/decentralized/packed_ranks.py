@@ -1,0 +1,217 @@
+"""Decentralized training across ranks: each rank runs the packed engine on its own n of the N workers.
+
+An update involves only the ranks that hold peers. With awc, the parameters travel while the gradient is computed. Each
+rank queues its workers' losses and gradient norms. At an agreement point the ranks gather them and replay the
+simulation's divergence checks and records, update by update. Until then, workers that mix keep training and sending
+after a divergence, because their peers would otherwise wait forever; nothing is saved between agreement points.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.config.errors import CheckpointError, DivergedError
+from llama_c4.data.batch import Batch
+from llama_c4.trainer.checks import RanksOutOfSync
+from llama_c4.trainer.decentralized.exchange import Exchange
+from llama_c4.trainer.decentralized.gossip_mixing import SLICE_ELEMENTS, mix_
+from llama_c4.trainer.decentralized.packed import PackedEngine
+from llama_c4.trainer.decentralized.rounds import Round
+from llama_c4.trainer.engine import Record, StepOutcome
+from llama_c4.training_plan import Update
+
+
+@dataclass(frozen=True)
+class _Average:
+    """The mean of the non-diverged workers, [1, D], and their consensus distance for each named parameter."""
+
+    row: Tensor
+    distances: dict[str, float]
+
+
+class DistributedPackedEngine(PackedEngine):
+    """`PackedEngine` for one rank's workers. The arena, optimizers and batches have only their n rows.
+
+    `gather_outcomes` and the `collective_methods` are for agreement points. `diverged` covers all N workers, as of the
+    last agreement point.
+    """
+
+    collective_methods = (
+        "state_dict",
+        "evaluation_model",
+        "load_worker_model",
+        "gather_worker_weights",
+        "consensus_distances",
+    )
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        """Set up the engine; see `PackedEngine`. `lrs`, `grad_clips` and `topology` describe all N workers."""
+        super().__init__(*args, **kwargs)
+        self._exchange = Exchange(self._runtime.ranks, self.num_workers)
+        self._pending: list[tuple[Update, Sequence[float | Tensor], Tensor]] = []
+        self._frozen_rows = set[int]()
+        self._average: _Average | None = None
+        self._is_agreed = True
+
+    def accumulate(self, batch: Batch, update: Update) -> None:
+        """Start sending the parameters if the scheme is awc, then accumulate each worker's gradient."""
+        self._is_agreed, self._average = False, None
+        if self._scheme == "awc" and (mixing := self._get_mixing(update)) is not None and self._gamma(update.index):
+            self._post(mixing)
+        super().accumulate(batch, update)
+
+    def _post(self, mixing: Round) -> None:
+        if not self._exchange.is_posted:
+            self._exchange.post(self.arena.parameters, mixing)
+
+    def _mix(self, mixing: Round, gamma: float | Tensor) -> None:
+        if self.communication is None or not gamma:  # independent workers, or a mixing strength of 0
+            return
+        with self.communication.waiting():
+            self._post(mixing)  # for atc, and for an update whose gradient was loaded from a checkpoint
+            local_round, received = self._exchange.wait()
+        mix_(self.arena.parameters, local_round, gamma, received)
+
+    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
+        """Update this rank's workers and return their measurements. `gather_outcomes` checks them for divergence."""
+        self._is_agreed, self._average = False, None
+        loss, norm = self._compute_loss_and_norm(update)
+        *lrs, gamma = scalars
+        if not self._is_mixing:
+            self._frozen_rows.update((~(loss.isfinite() & norm.isfinite())).nonzero().flatten().tolist())
+        clipped = self._update_workers(update, norm, lrs, gamma, frozen_rows=self._frozen_rows)
+        self._pending.append((update, lrs, torch.stack((loss, norm, clipped.double()))))
+        communication = self.communication.finish_update() if self.communication else None
+        return StepOutcome(loss=loss, grad_norm=norm, clipped=clipped, communication=communication)
+
+    def gather_outcomes(self) -> Iterator[StepOutcome]:
+        """Yield the simulation's outcome of each update since the last call, with one all-reduce for all of them.
+
+        Raises:
+            DivergedError: The simulation's error, on every rank, in place of the outcome of the update that diverged.
+        """
+        pending, self._pending = self._pending, []
+        local = torch.stack([measurements for _, _, measurements in pending])  # [updates, 3, n]
+        for (update, lrs, _), (loss, norm, clipped) in zip(pending, self._all_gather(local), strict=True):
+            try:
+                newly_diverged = self._check_divergence(update, loss, norm, lrs)
+                self.divergence_check.raise_if_diverged()
+            except DivergedError:
+                self._runtime.ranks.any(False)  # an error ends all ranks, so wait until rank 0 has logged this far
+                raise
+            self._is_agreed = update is pending[-1][0]
+            yield self._report(update, loss, norm, clipped.bool(), newly_diverged)
+
+    def _all_gather(self, local: Tensor) -> Tensor:
+        """Concatenate a small tensor of every rank along its worker axis, [..., n] → [..., N]."""
+        values = local.new_zeros(*local.shape[:-1], self.num_workers)
+        values[..., self._rows] = local
+        self._runtime.ranks.all_reduce([values])
+        return values
+
+    def _measure_consensus(self, update: Update) -> Record:
+        """Report the consensus distance only at the end of an epoch, where the mean model is computed anyway."""
+        if not update.ends_epoch:
+            return {}
+        return {"consensus_distance": math.hypot(*self._get_average().distances.values())}
+
+    def consensus_distances(self) -> dict[str, float]:
+        """See `PackedEngine.consensus_distances`."""
+        return self._get_average().distances
+
+    def evaluation_model(self) -> nn.Module:
+        """Return a model with the average weights of the non-diverged workers."""
+        return self._load_row(self._get_average().row)
+
+    def _get_average(self) -> _Average:
+        """Average the workers with an all-reduce, unless that has been done since the last update.
+
+        The sums are float64, like those of `gossip_mixing.consensus_distance`, and cover a slice of columns at a time.
+        """
+        if self._average is not None:
+            return self._average
+        self._check_agreed()
+        parameters, layout, ranks = self.arena.parameters, self.arena.layout, self._runtime.ranks
+        rows = [row for row in range(len(parameters)) if row not in self._frozen_rows]
+        count, width = self.num_workers - len(self.diverged), SLICE_ELEMENTS[parameters.device.type] // len(parameters)
+        mean = parameters.new_empty(1, layout.width)
+        squares = parameters.new_zeros(len(layout.slices), dtype=torch.float64)
+        for start in range(0, layout.width, width):
+            chunk = parameters[rows, start : start + width].double()
+            chunk_mean = chunk.sum(dim=0)
+            ranks.all_reduce([chunk_mean])
+            mean[0, start : start + width] = chunk_mean.div_(count)
+            column_squares = chunk.sub_(chunk_mean).square_().sum(dim=0)
+            for index, p in enumerate(layout.slices.values()):
+                if start < p.offset + p.size and p.offset < start + width:
+                    squares[index] += column_squares[max(0, p.offset - start) : p.offset + p.size - start].sum()
+        ranks.all_reduce([squares])
+        self._average = _Average(mean, dict(zip(layout.slices, (squares / count).sqrt().tolist(), strict=True)))
+        return self._average
+
+    def load_worker_model(self, worker: int) -> nn.Module:
+        """Broadcast the weights of any of the N workers into every rank's evaluation model."""
+        self._check_agreed()
+        return self._load_row(self._exchange.broadcast(self.arena.parameters, worker))
+
+    def _load_row(self, row: Tensor) -> nn.Module:
+        return self._load_evaluation_model(self.arena.layout.worker_views(row, 0))
+
+    def gather_worker_weights(self) -> dict[int, dict[str, Tensor]]:
+        """Return every worker's parameters in rank 0's host memory, and nothing on the other ranks."""
+        self._check_agreed()
+        if (parameters := self._exchange.gather(self.arena.parameters)) is None:
+            return {}
+        return {worker: self.arena.layout.worker_views(parameters, worker) for worker in range(self.num_workers)}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the simulation's state in rank 0's host memory, and an empty dict on the other ranks.
+
+        Raises:
+            RanksOutOfSync: This is not an agreement point.
+        """
+        self._check_agreed()
+        state = _map_worker_tensors(super().state_dict(), self._exchange.gather)
+        counts = torch.tensor(state["optimizer"]["counts"], device=self._runtime.device)
+        state["optimizer"]["counts"] = self._all_gather(counts).tolist()
+        return state if self._runtime.ranks.is_rank_zero else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load this rank's rows of the simulation's state, without communication.
+
+        Raises:
+            CheckpointError: See `PackedEngine.load_state_dict`.
+        """
+
+        def select_rows(values: Any) -> Any:
+            if len(values) != self.num_workers:
+                raise CheckpointError(f"the checkpoint has {len(values)} workers, expected {self.num_workers}")
+            return values[self._rows]
+
+        local_state = _map_worker_tensors(state, select_rows)
+        local_state["optimizer"]["counts"] = select_rows(state["optimizer"]["counts"])
+        super().load_state_dict(local_state)
+        self._frozen_rows = {row for row, worker in enumerate(self.workers) if worker in self.diverged}
+        self._pending, self._average, self._is_agreed = [], None, True
+
+    def _check_agreed(self) -> None:
+        """Check that no transfer is in flight and that every update has passed the divergence check."""
+        if not self._is_agreed:
+            raise RanksOutOfSync("cannot read the workers' weights: the ranks are not at an agreement point")
+
+
+def _map_worker_tensors(state: dict[str, Any], function: Callable[[Tensor], Any]) -> dict[str, Any]:
+    """Copy a state dict, applying `function` to each tensor, in order. All its tensors have a leading worker axis."""
+
+    def convert(value: Any) -> Any:
+        if isinstance(value, dict):
+            return _map_worker_tensors(value, function)
+        return function(value) if isinstance(value, Tensor) else value
+
+    return {key: convert(value) for key, value in state.items()}

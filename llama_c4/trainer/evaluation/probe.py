@@ -1,0 +1,247 @@
+"""Callbacks ("probes") that evaluate the model at the end of each virtual epoch, and the final validation record.
+
+A virtual epoch is a fixed number of training tokens, which serves as the evaluation interval. A record is one row of
+logged metrics. A run that simulates decentralized training has several workers, each with a separate model.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+from torch import nn
+
+from llama_c4.config.errors import DivergedError
+from llama_c4.storage.metrics.records import Record, build_worker_fields, perplexity
+from llama_c4.trainer.evaluation.forward_consistency import ForwardPasses
+from llama_c4.trainer.evaluation.validation import ValidationResult
+from llama_c4.trainer.evaluation.validator import Validator
+from llama_c4.training_plan import Progress, TrainingPlan, Update
+
+T = TypeVar("T")
+
+
+class _Engine(Protocol):
+    def evaluation_model(self) -> nn.Module:
+        """Return the model to evaluate."""
+
+    def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
+        """Yield (index, model) for each worker that has not diverged."""
+
+
+@dataclass(frozen=True)
+class ValidationScope:
+    """Which models to validate in a run with several workers. Single-model runs use the defaults.
+
+    Attributes:
+        mean_model: If True, report the loss of the averaged model. Otherwise report the average of the workers' losses.
+        per_worker: If True, also report each worker's loss.
+    """
+
+    mean_model: bool = True
+    per_worker: bool = False
+
+
+class EpochEndProbe:
+    """Base class for callbacks that run at the end of every virtual epoch. Subclasses implement `measure`."""
+
+    def should_measure(self, update: Update) -> bool:
+        """Return whether the update ends a virtual epoch."""
+        return update.ends_epoch
+
+
+class SubsetProbe(EpochEndProbe):
+    """Computes the validation loss on a fixed subset of the validation split.
+
+    Args:
+        plan: Provides the epoch and the cumulative token count of each update.
+        models: Which models to validate if the run has several workers.
+    """
+
+    def __init__(self, validator: Validator, plan: TrainingPlan, models: ValidationScope = ValidationScope()) -> None:
+        self._validator, self._plan, self._models = validator, plan, models
+
+    def measure(self, engine: _Engine, progress: Progress) -> Record:
+        """Validate the current weights, and return a record of kind `validation` with scope `subset`."""
+        header = {"kind": "validation", "scope": "subset", **_position_fields(self._plan, progress)}
+        return header | _validation_fields(self._validator.evaluate_subset, engine, self._models, progress)
+
+
+class TrainingSampleProbe(SubsetProbe):
+    """Computes the loss on a fixed sample of the training data.
+
+    The validator's config must set `evaluation.sampled_train_tokens`.
+    """
+
+    def measure(self, engine: _Engine, progress: Progress) -> Record:
+        """Return a record of kind `training_sample`, with the same fields as a validation record."""
+        header = {"kind": "training_sample", "scope": "sample", **_position_fields(self._plan, progress)}
+        return header | _validation_fields(self._validator.evaluate_training_sample, engine, self._models, progress)
+
+
+class ConsensusProbe(EpochEndProbe):
+    """Reports the consensus distance (the RMS distance of the workers from their mean) for each tensor.
+
+    Args:
+        distances: Computes the consensus distance of each named parameter.
+    """
+
+    def __init__(self, plan: TrainingPlan, distances: Callable[[], dict[str, float]]) -> None:
+        self._plan, self._distances = plan, distances
+
+    def measure(self, engine: _Engine, progress: Progress) -> Record:
+        """Return a `consensus` record with the total `consensus_distance` and each `consensus_distance/NAME`."""
+        distances = self._distances()
+        total = math.sqrt(math.fsum(value**2 for value in distances.values()))
+        per_tensor = {f"consensus_distance/{name}": value for name, value in distances.items()}
+        return {
+            "kind": "consensus",
+            **_position_fields(self._plan, progress),
+            "consensus_distance": total,
+            **per_tensor,
+        }
+
+
+class ForwardConsistencyProbe(EpochEndProbe):
+    """Compares the losses of the training and evaluation forward passes.
+
+    Args:
+        tolerance: Differences above this many nats per token trigger a warning.
+        log: Receives the warning.
+    """
+
+    def __init__(
+        self, passes: ForwardPasses, plan: TrainingPlan, *, tolerance: float, log: Callable[[str], None]
+    ) -> None:
+        self._passes, self._plan, self._tolerance, self._log = passes, plan, tolerance, log
+
+    def measure(self, engine: _Engine, progress: Progress) -> Record:
+        """Return a `forward_agreement` record with the loss of each pass and the largest difference."""
+        losses = self._passes.compute_losses(engine.evaluation_model())
+        difference = float(np.ptp(list(losses.values())))  # NaN if any loss is NaN
+        if not difference <= self._tolerance:
+            formatted_losses = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
+            self._log(
+                f"warning: after update {progress.update} the forward passes differ by {difference:.4f} nats per "
+                f"target on the same tokens ({formatted_losses}), more than "
+                f"evaluation.forward_tolerance={self._tolerance:g}. Validation losses may not reflect the model being "
+                "trained."
+            )
+        loss_fields = {f"{name}_loss": loss for name, loss in losses.items()}
+        return {
+            "kind": "forward_agreement",
+            **_position_fields(self._plan, progress),
+            **loss_fields,
+            "difference": difference,
+        }
+
+
+def run_final_validation(
+    validator: Validator,
+    engine: _Engine,
+    plan: TrainingPlan,
+    progress: Progress,
+    *,
+    models: ValidationScope = ValidationScope(),
+) -> tuple[dict[str, Any], np.ndarray | None]:
+    """Validate the current weights on the full split.
+
+    Returns:
+        A record with scope `full`, and `ValidationResult.sums` (the loss sum and token count of each batch). The sums
+        are None if the reported loss is an average over workers.
+    """
+    header = {"kind": "final_validation", "scope": "full", **_position_fields(plan, progress)}
+    fields, mean_model_result = _validate(validator.evaluate_full_split, engine, models, progress)
+    return header | fields, None if mean_model_result is None else mean_model_result.sums
+
+
+class _Evaluate(Protocol):
+    def __call__(self, model: nn.Module, *, update: int | None) -> ValidationResult: ...
+
+
+def _position_fields(plan: TrainingPlan, progress: Progress) -> dict[str, Any]:
+    update = plan.update(progress.update - 1)
+    return {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
+
+
+def _validation_fields(
+    evaluate: _Evaluate, engine: _Engine, models: ValidationScope, progress: Progress
+) -> dict[str, Any]:
+    return _validate(evaluate, engine, models, progress)[0]
+
+
+def _validate(
+    evaluate: _Evaluate, engine: _Engine, models: ValidationScope, progress: Progress
+) -> tuple[dict[str, Any], ValidationResult | None]:
+    """Return the record fields of a validation, and the averaged model's result if it was evaluated."""
+    start = time.perf_counter()
+    mean_result = evaluate(engine.evaluation_model(), update=progress.update) if models.mean_model else None
+    workers: dict[int, ValidationResult | None] = {}
+    if models.per_worker:
+        workers = validate_workers(
+            lambda model: evaluate(model, update=progress.update),
+            engine.worker_models(),
+            are_independent=not models.mean_model,
+        )
+    return summarize_validation(mean_result, workers) | {"seconds": time.perf_counter() - start}, mean_result
+
+
+def validate_workers(
+    evaluate: Callable[[T], ValidationResult], workers: Iterable[tuple[int, T]], *, are_independent: bool
+) -> dict[int, ValidationResult | None]:
+    """Validate the workers sequentially.
+
+    Args:
+        evaluate: Validates one worker.
+        workers: Pairs of (worker index, argument for `evaluate`).
+        are_independent: If True, a diverged worker does not stop the validation of the others.
+
+    Returns:
+        The result of each worker, or None for an independent worker whose loss is not finite.
+
+    Raises:
+        DivergedError: A loss is not finite. For independent workers, raised only if no loss is finite.
+    """
+    results: dict[int, ValidationResult | None] = {}
+    last_error: DivergedError | None = None
+    for worker, model in workers:
+        try:
+            results[worker] = evaluate(model)
+        except DivergedError as error:
+            if not are_independent:
+                raise
+            results[worker], last_error = None, error
+    if last_error is not None and all(result is None for result in results.values()):
+        raise last_error
+    return results
+
+
+def summarize_validation(
+    mean_model_result: ValidationResult | None, workers: Mapping[int, ValidationResult | None]
+) -> dict[str, Any]:
+    """Build the fields of a validation record.
+
+    The main fields describe the averaged model if it was evaluated, else the average over the workers with a finite
+    loss. Each worker's loss is added too, as NaN if it is not finite.
+    """
+    results = (
+        [mean_model_result]
+        if mean_model_result is not None
+        else [result for result in workers.values() if result is not None]
+    )
+    loss = math.fsum(result.loss for result in results) / len(results)
+    bits = [result.bits_per_byte for result in results if result.bits_per_byte is not None]
+    return {
+        "loss": loss,
+        "perplexity": perplexity(loss),
+        "bits_per_byte": math.fsum(bits) / len(bits) if bits else None,
+        "num_targets": results[0].num_targets,
+        "num_blocks": results[0].num_blocks,
+        **build_worker_fields(
+            "loss", ((i, math.nan if result is None else result.loss) for i, result in workers.items())
+        ),
+    }

@@ -1,0 +1,88 @@
+"""A race of real runs on real text gives the same result if every selection job is killed, locally and on SLURM."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.launch.campaign import driver
+from llama_c4.launch.campaign.definition import load_definition, parse_definition
+from llama_c4.launch.campaign.driver import Campaign, build_stages, open_campaign
+from llama_c4.launch.campaign.results import read_results
+from llama_c4.launch.clusters import load_cluster
+from tests.launch.campaign.conftest import run_through, states
+from tests.launch.slurm.cluster import TestCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
+
+
+@pytest.fixture
+def tree(real_text: list[str]) -> dict[str, Any]:
+    """Three learning rates: one is far worse, and three seeds cannot distinguish the other two."""
+    return {
+        "name": "race",
+        "overrides": real_text,
+        "seeds": [1],
+        "stages": {
+            "first": {
+                "axes": {"optim.lr": [0.0001, 0.009, 0.01]},
+                "promote": {"top": 1, "tie": 0.001, "seeds": [2, 3]},
+            },
+            "second": {"overrides": ["model.num_layers=2"]},
+        },
+    }
+
+
+def decisions(campaign: Campaign) -> tuple[dict[str, Any], list[Any]]:
+    """Return the contents of the interim analysis files, and the promoted recipes."""
+    files = {path.name: json.loads(path.read_text()) for path in campaign.folder.glob("stages/first/look-*.json")}
+    return files, list(read_results(campaign)[0].promoted)
+
+
+def run_with_killed_selections(
+    tree: dict[str, Any], folder: Path, monkeypatch: pytest.MonkeyPatch, *, on: str
+) -> Campaign:
+    """Run the campaign through the command line, killing the first attempt of each selection job."""
+    monkeypatch.setattr(driver, "SELECT_CALL", "tests.launch.campaign.slots:killed_selection")
+    (file := folder.with_suffix(".json")).write_text(json.dumps(tree))
+    stages, cluster, kills = build_stages(load_definition(file), on=on), load_cluster(on), 0
+    main(["campaign", str(file), "--on", on, "--folder", str(folder)])
+    while True:
+        cluster.wait(folder, stages)
+        job_states = states(campaign := open_campaign(folder))
+        failed = [name for name, slots in job_states.items() if "failed" in slots]
+        if not failed:
+            break
+        assert failed[0].startswith("select-"), job_states
+        kills += 1
+        main(["resume", str(folder)])
+    assert kills == 2 and {state for slots in job_states.values() for state in slots} <= {"succeeded", "skipped"}
+    return campaign
+
+
+def test_a_killed_race_gives_the_same_decisions_locally(
+    tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reference = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
+    looks, promoted = decisions(reference)
+    assert sorted(looks) == ["look-2.json", "look-3.json"] and promoted
+    tree["resources"] = {"slots": 2}
+    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="local")) == (
+        looks,
+        promoted,
+    )
+
+
+@pytest.mark.slurm
+def test_a_killed_race_gives_the_same_decisions_on_slurm(
+    slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reference = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
+    tree["resources"] = tree["select_resources"] = {"partition": "main", "cpus": 1}
+    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="slurm")) == decisions(
+        reference
+    )

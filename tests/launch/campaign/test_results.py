@@ -1,0 +1,180 @@
+"""A campaign's results: comparison.json, rankings, the HTML report, presets and the commands."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.schema import RunConfig
+from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
+from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.launch.campaign.driver import Campaign, build_stages
+from llama_c4.launch.campaign.html_report import render_overview, write_campaign_report
+from llama_c4.launch.campaign.plans import read_plan
+from llama_c4.launch.campaign.results import build_presets, compute_cost, read_results
+from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.launch.debug import DebugCluster
+from tests.config.validation.test_errors import copy_config_package
+from tests.launch.campaign.conftest import run_through, set_up, states
+from tests.launch.campaign.slots import pretend
+from tests.mounts import read_only_view
+
+
+def fate(config: RunConfig, stage: str, starts: int) -> float | str:
+    """Two tied best recipes, one that diverges, and one whose first attempt fails."""
+    optim: Any = config.optim
+    if stage == "first" and optim.lr == 0.004:
+        return "diverged" if optim.weight_decay else "failed" if starts == 0 else 2.0
+    return 3.25 + optim.beta2 - 0.95 if optim.lr == 0.001 else 3.5
+
+
+@pytest.fixture
+def campaign(definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Campaign:
+    pretend(monkeypatch, fate)
+    return run_through(definition, tmp_path / "c")
+
+
+def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaign) -> None:
+    assert collect(campaign.folder) == 0
+    tree = json.loads((campaign.folder / "comparison.json").read_text())
+    assert [len(stage["runs"]) for stage in tree["stages"]] == [6, 4, 2]
+    first = tree["stages"][0]
+    assert [entry["rank"] for entry in first["ranking"]] == [1, 2, 3, 4, None, None]
+    assert first["ranking"][0]["tie"] == "equal losses; lower optim.weight_decay: 0.0 before 0.1"
+    assert first["selection"]["promoted"] == [{"optim.lr": 0.001, "optim.weight_decay": d} for d in (0, 0.1)]
+    best = next(run for run in first["runs"] if run["loss"] == 3.25)
+    assert best["best_subset_loss"] == pytest.approx(3.2) and best["targets_per_second"] == 500
+    assert tree["cost"]["runs"] == 12 and tree["cost"]["targets"] == 11 * 1000 + 400
+
+
+@pytest.mark.slow
+def test_the_cost_counts_runs_that_failed(campaign: Campaign) -> None:
+    cost = compute_cost(read_results(campaign)[:1])
+    assert (cost.runs, cost.targets, round(3600 * cost.training_hours)) == (6, 5400, 8)
+
+
+@pytest.mark.slow
+def test_the_printed_ranking_explains_ties_and_missing_runs(
+    campaign: Campaign, capsys: pytest.CaptureFixture[str]
+) -> None:
+    collect(campaign.folder)
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0] == "stage first" and lines[1].split() == ["rank", "loss", "min", "subset", "loss", "recipe"]
+    assert lines[2].split("  ")[0] == "1" and re.search(r"promoted.*equal.*lower optim\.weight_decay", lines[2])
+    assert any("–" in line and "diverged" in line for line in lines)
+    assert any("–" in line and "failed: the disk is full" in line for line in lines)
+
+
+def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
+    assert show_status(campaign.folder) == 0
+    text = capsys.readouterr().out
+    rows = [" ".join(line.split()) for line in text.splitlines()]
+    assert "first 4 succeeded, 1 failed, 1 diverged" in rows and "select-first 1 succeeded" in rows
+    assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
+
+
+@pytest.mark.slow
+def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
+    assert resume(campaign.folder) == 1  # a diverged run is not rerun
+    lines = capsys.readouterr().out.splitlines()
+    assert any("after the selection" in line and line.endswith("optim.lr=0.004 optim.weight_decay=0") for line in lines)
+    (late,) = read_results(campaign)[0].late_recipes
+    assert late.rank == 1 and late.loss == 2.0
+
+
+@pytest.mark.slow
+def test_a_cancelled_campaign_can_be_resumed(
+    definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
+    campaign = set_up(definition, tmp_path / "c", on="debug")
+    DebugCluster().submit(campaign.folder, build_stages(campaign.definition, on="debug"))
+    cancel(campaign.folder)
+    assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
+    assert resume(campaign.folder) == 0
+    assert {state for job_states in states(campaign).values() for state in job_states} == {"succeeded"}
+
+
+@pytest.mark.slow
+def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campaign, tmp_path: Path) -> None:
+    out = tmp_path / "page.html"
+    write_campaign_report(campaign.folder, out)
+    text = out.read_text()
+    assert "<title>Campaign test</title>" in text and re.search(r"learning rate.{,10}stage first", text)
+    assert re.search(r"Losses .{,10}stage first", text) and "min subset loss" in text and "equal losses" in text
+    assert "diverged" in text and "experiment=NAME" in text and "test-third-1" in text
+    assert (campaign.folder / "comparison.json").exists() and (tmp_path / "page_figures" / "loss.png").exists()
+    assert "<script" not in text and "http://" not in text.replace("http://www.w3.org", "")
+
+
+def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
+    status = next(campaign.folder.glob("runs/first/*lr0.004*wd0-*/status.json"))
+    status.write_text(json.dumps(json.loads(status.read_text()) | {"message": "<img src=x> \x1b[2J"}))
+    text = render_overview(campaign, read_results(campaign))
+    assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
+
+
+@pytest.mark.slow
+def test_the_report_command_recognizes_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
+    assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
+    assert "Campaign test" in (tmp_path / "r.html").read_text()
+
+
+@pytest.mark.slow
+def test_a_read_only_campaign_has_a_report_and_a_status(
+    campaign: Campaign, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with read_only_view(campaign.folder) as view:
+        write_campaign_report(view, tmp_path / "r.html")
+        assert show_status(view) == 0 and "succeeded" in capsys.readouterr().out
+        with pytest.raises(TrainingError, match=r"comparison\.json.*Read-only file system"):
+            collect(view)
+    assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()
+
+
+@pytest.mark.slow
+def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tmp_path: Path) -> None:
+    set_up(definition, tmp_path / "c", on="debug")
+    with pytest.raises(CheckpointError, match=r"no run .*started"):
+        write_campaign_report(tmp_path / "c", tmp_path / "page.html")
+
+
+@pytest.mark.slow
+def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: Campaign) -> None:
+    collect(campaign.folder)
+    assert len(list((campaign.folder / "presets").glob("*.yaml"))) == 5
+    (campaign.folder / "stages" / "first" / "selection.json").unlink()
+    collect(campaign.folder)
+    names = sorted(path.stem for path in (campaign.folder / "presets").iterdir())
+    assert names == ["test-second-1", "test-second-2", "test-third-1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_experiment", [False, True])
+def test_a_preset_reproduces_the_winning_recipe(
+    with_experiment: bool, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if with_experiment:
+        tree["overrides"] = ["experiment=demo_packed", "topology.adaptive_consensus={start_frac:0.5,p:1}"]
+    definition = parse_definition(tree, source=Path("test.yaml"))
+    pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
+    campaign = run_through(definition, tmp_path / "c")
+    presets = build_presets(campaign, read_results(campaign))
+    assert list(presets) == ["test-first-1", "test-first-2", "test-second-1", "test-second-2", "test-third-1"]
+    copy_config_package(tmp_path / "copy", conf=tmp_path / "copy" / "conf")
+    (tmp_path / "copy" / "conf" / "experiment" / "won.yaml").write_text(presets["test-third-1"])
+    code = (
+        "from llama_c4.config.compose import compose_config; from llama_c4.config.identity import recipe_identity;"
+        "print(recipe_identity(compose_config(['experiment=won'])))"
+    )
+    process = subprocess.run([sys.executable, "-c", code], cwd=tmp_path / "copy", capture_output=True, text=True)
+    (best, _) = read_plan(campaign.folder, "third") or ()
+    assert process.stdout.strip() == best.recipe_identity, process.stderr

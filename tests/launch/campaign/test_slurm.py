@@ -1,0 +1,85 @@
+"""A whole campaign of 4, 2 and 1 runs on a real SLURM, submitted at once. Some of the runs fail or diverge."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.launch.campaign.driver import build_stages
+from llama_c4.launch.campaign.plans import read_plan
+from llama_c4.launch.campaign.select import read_selection
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.studies.results.run_summary import scan
+from tests.launch.campaign.conftest import set_up, states
+from tests.launch.slurm.cluster import TestCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
+
+
+@pytest.fixture
+def tree(real_text: list[str]) -> dict[str, Any]:
+    """Four learning rates, one of which diverges."""
+    return {
+        "name": "micro",
+        "overrides": real_text,
+        "seeds": [42],
+        "resources": {"partition": "main", "cpus": 1, "parallel": 4},
+        "select_resources": {"partition": "main", "cpus": 1, "time": "5"},
+        "stages": {
+            "first": {
+                "axes": {"optim.lr": [0.002, 0.005, 0.01, 1e30]},
+                "promote": {"top": 1},
+            },
+            "second": {"axes": {"optim.beta2": [0.95, 0.99]}, "promote": {"top": 1}},
+            "third": {"overrides": ["model.num_layers=2"]},
+        },
+    }
+
+
+def test_a_campaign_runs_to_its_report_despite_failed_runs(
+    slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
+    file.write_text(json.dumps(tree))
+    command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]
+    campaign = set_up(load_definition(file), folder, on="slurm")  # as if the submitter died after the setup
+    slurm.run("scontrol", "update", "partitionname=main", "state=down")  # nothing starts, and so nothing fails yet
+    try:
+        codes = [main(command), main(command)]  # the second time there is nothing to submit
+        assert codes == [0, 0] and len(read_manifest(folder)) == 5
+        file.write_text(json.dumps(tree | {"seeds": [43]}))
+        assert main(command) == 2 and "holds another campaign" in capsys.readouterr().err
+        blocked = folder / (read_plan(folder, "first") or [])[0].run
+        blocked.parent.mkdir(parents=True, exist_ok=True)
+        blocked.touch()  # after the startup checks; this run fails, because its folder cannot be created
+    finally:
+        slurm.run("scontrol", "update", "partitionname=main", "state=up")
+
+    cluster = SlurmCluster()
+    stages = build_stages(campaign.definition, on="slurm")
+    cluster.wait(folder, stages)
+    expected = {"select-first": ["succeeded"], "second": ["succeeded"] * 2, "select-second": ["succeeded"]}
+    expected["third"] = ["succeeded"]
+    assert states(campaign) == expected | {"first": ["failed", *["succeeded"] * 2, "diverged"]}
+    selection: Any = read_selection(folder, "first")
+    assert [len(selection[part]) for part in ("promoted", "ranks", "missing")] == [1, 2, 2]
+
+    blocked.unlink()
+    assert main(["resume", str(folder)]) == 0
+    cluster.wait(folder, stages)
+    assert states(campaign) == expected | {"first": [*["succeeded"] * 3, "diverged"]}
+    assert read_selection(folder, "first") == selection and len(read_manifest(folder)) == 6
+    runs = scan(folder / "runs")
+    assert [len((run.path / "lineage.jsonl").read_text().splitlines()) for run in runs] == [1] * 7
+
+    assert main(["report", str(folder), "--out", str(tmp_path / "page.html")]) == 0
+    page = (tmp_path / "page.html").read_text()
+    assert all(f"Stage {name}" in page for name in tree["stages"]) and "after the selection" in page
+    comparison = json.loads((folder / "comparison.json").read_text())
+    assert [len(stage["runs"]) for stage in comparison["stages"]] == [4, 2, 1]

@@ -1,0 +1,24 @@
+"""docs/runs.md documents the record fields and run states that the code writes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from llama_c4.storage.checkpoint.run_folder import Status
+from llama_c4.storage.metrics.records import FIELDS_BY_KIND
+
+TEXT = (Path(__file__).resolve().parents[3] / "docs" / "runs.md").read_text(encoding="utf-8")
+NAMED = set(re.findall(r"`([^`\s]+)`", TEXT))
+
+
+@pytest.mark.parametrize("kind", FIELDS_BY_KIND)
+def test_every_field_of_a_record_is_documented(kind: str) -> None:
+    assert {kind, *FIELDS_BY_KIND[kind]} - {"kind"} <= NAMED
+
+
+def test_every_state_of_a_run_is_documented() -> None:
+    assert set(get_args(Status)) <= NAMED

@@ -1,0 +1,77 @@
+"""The level of the `llama_c4` logger controls console output, but not the files in the run folder."""
+
+import io
+import json
+import logging
+import subprocess
+import sys
+
+import pytest
+
+from llama_c4.storage.metrics.console import build_display, open_log
+from llama_c4.storage.metrics.pack_console import PackDisplay
+from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
+from tests.storage.metrics.runs import validation
+from tests.storage.metrics.test_console import PLAN, train
+
+
+def exercise(display):
+    display.advance(1, 1024)
+    display.write(train())
+    display.write(validation(78, 3.5))
+    display.phase(FINAL_EVALUATION_PHASE)
+    display.message("a status message")
+    display.message("warning: careful")
+    display.close(0)
+
+
+@pytest.mark.parametrize("mode", ["auto", "bar", "plain"])
+def test_warning_level_shows_only_warnings(mode, caplog, capsys):
+    with caplog.at_level(logging.WARNING, logger="llama_c4"):
+        exercise(build_display(mode, stream=sys.stdout, plan=PLAN))
+    assert capsys.readouterr() == ("", "warning: careful\n")
+
+
+def test_warning_level_shows_the_warnings_of_runs_in_a_pack(caplog, capsys):
+    with caplog.at_level(logging.WARNING, logger="llama_c4"):
+        exercise(PackDisplay(build_display("plain", stream=sys.stdout, plan=PLAN), ["lr=0.1"]).lane("lr=0.1"))
+    assert capsys.readouterr() == ("", "[lr=0.1] warning: careful\n")
+
+
+def test_error_level_disables_the_display_but_not_the_log_file(caplog, tmp_path):
+    with caplog.at_level(logging.ERROR, logger="llama_c4"):
+        assert build_display("plain", stream=io.StringIO(), plan=PLAN) is None
+        exercise(open_log(tmp_path / "run.log", plan=PLAN))
+    assert len((tmp_path / "run.log").read_text(encoding="utf-8").splitlines()) == 5
+
+
+SCRIPT = """
+import logging, sys
+import llama_c4
+logging.getLogger("llama_c4").setLevel(logging.WARNING)
+config = llama_c4.compose(*sys.argv[1:])
+llama_c4.prepare(config)
+llama_c4.train(config)
+"""
+
+
+@pytest.mark.slow
+def test_script_at_warning_level_prepares_and_trains_silently(tmp_path):
+    (tmp_path / "texts").mkdir()
+    for number in range(40):
+        (tmp_path / f"texts/{number}.txt").write_text(" ".join(str(number * word * 7919 % 9973) for word in range(60)))
+    overrides = [
+        *("model=tiny", "model.vocab_size=270", "model.context_length=16", "runtime.device=cpu"),
+        *("data=files", "data.files=texts", "data.prepare_processes=1", "runtime.compile=false"),
+        *("training.total_tokens=2048", "training.epoch_tokens=1024", "training.batch_tokens=256"),
+        *("logging.progress=plain", "logging.log_every=1"),
+    ]
+    result = subprocess.run([sys.executable, "-c", SCRIPT, *overrides], cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert result.stdout == ""
+    assert all(line.startswith("warning: ") for line in result.stderr.splitlines())
+    (metrics,) = tmp_path.rglob("metrics.jsonl")
+    records = [json.loads(line) for line in metrics.read_text().splitlines()]
+    assert [record["update"] for record in records if record["kind"] == "train"] == list(range(1, 9))
+    log = metrics.with_name("run.log").read_text(encoding="utf-8")
+    assert all(f"update {update}/8" in log for update in range(1, 9))

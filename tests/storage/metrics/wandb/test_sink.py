@@ -1,0 +1,444 @@
+"""W&B receives all records of a run as one W&B run, and its failures never affect training."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+import math
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config, to_yaml
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.storage.metrics.sinks import JsonlSink
+from llama_c4.storage.metrics.wandb import process as wandb_process
+from llama_c4.storage.metrics.wandb.run_identity import WandbRun, build_init_arguments
+from llama_c4.storage.metrics.wandb.sink import WandbPipe, WandbSink, build_log_item, rebuild_wandb
+from llama_c4.storage.metrics.wandb.workspace import CURVES
+from tests.storage.metrics.wandb.files import pieces, whole_piece
+from tests.storage.metrics.wandb.server import WandbServer
+
+wandb = pytest.importorskip("wandb")
+
+ROOT = Path(__file__).resolve().parents[4]
+OFFLINE = WandbRun(id="abc123", mode="offline", project="tests", entity=None, group="g", tags=("a", "b"))
+ONLINE = WandbRun(id="abc123", mode="online", project="tests", entity=None, group=None, tags=())
+
+
+def train(update: int, loss: float = 3.0) -> dict[str, Any]:
+    return {"kind": "train", "update": update, "loss": loss, "peak_memory_bytes": None}
+
+
+class Sink:
+    """A sink in a run folder, with the messages that it has shown."""
+
+    def __init__(self, run_dir: Path, *, settings: WandbRun = OFFLINE, run_id: str = "abc123", **options: Any) -> None:
+        run_dir.mkdir(exist_ok=True)
+        self.messages: list[str] = []
+        self.sink = WandbSink(
+            run_dir,
+            dataclasses.replace(settings, id=run_id),
+            config={"optim": {"lr": 0.1}},
+            count_records=itertools.count(1).__next__,
+            message=self.messages.append,
+            **({"close_seconds": 600.0} | options),
+        )
+
+    def wait_for_message(self) -> str:
+        """Write records until the sink shows a message."""
+        update = 1000
+        while not self.messages:
+            update += 1
+            self.sink.write(train(update))
+            time.sleep(0.05)
+        return self.messages[0]
+
+
+@pytest.mark.slow
+def test_every_record_is_logged_under_its_kind(tmp_path: Path) -> None:
+    run = Sink(tmp_path / "run")
+    run.sink.write(train(20, loss=math.nan))
+    run.sink.write({"kind": "validation", "scope": "subset", "update": 20, "loss": 3.5})
+    run.sink.write({"kind": "own", "norm": 1.0})
+    run.sink.close(1)
+    piece = whole_piece(tmp_path / "run")
+    (first, second, third), record = piece["rows"].values(), piece["run"]
+    assert (first["global_step"], second["global_step"], third["own/norm"]) == (20, 20, 1.0)
+    assert math.isnan(float(first["train/loss"])) and second["validation/loss"] == 3.5
+    assert not {"validation/scope", "train/peak_memory_bytes", "train/update"} & {*first, *second}
+    assert (record["project"], record["run_group"], record["tags"]) == ("tests", "g", ["a", "b"])
+    assert record["display_name"] == "run" and record["config"]["optim"] == {"lr": 0.1} and piece["exit"] == 1
+
+
+@pytest.mark.slow
+def test_run_from_an_earlier_version_resumes(tmp_path: Path, wandb_server: WandbServer) -> None:
+    wandb_server.rows["abc123"].append({"train/loss": 3.0, "global_step": 40, "_step": 40})  # step = update
+    run = Sink(tmp_path / "run", settings=ONLINE)
+    run.sink.write({"kind": "final_validation", "update": 40, "loss": 2.5})
+    run.sink.close(0)
+    assert run.messages == [] and wandb_server.rows["abc123"][1]["final_validation/loss"] == 2.5
+
+
+def test_only_global_dynamics_and_layer_gradient_norms_are_logged() -> None:
+    row = {"norm/grad": 1.0, "norm/grad/layers.0": 0.5, "norm/update/layers.0": 0.1, "spec/sv/grad/largest/x": 2.0}
+    values = build_log_item({"kind": "dynamics", "update": 3, "events": "", **row}, 7)["values"]
+    assert values == {"dynamics/norm/grad": 1.0, "dynamics/norm/grad/layers.0": 0.5, "global_step": 3}
+    parts = [
+        name for name in (*values, "consensus/consensus_distance/a.b") if wandb_process.PER_LAYER_METRIC.match(name)
+    ]
+    assert parts == ["dynamics/norm/grad/layers.0", "consensus/consensus_distance/a.b"]
+
+
+@pytest.mark.slow
+def test_two_runs_in_one_process_stay_separate(tmp_path: Path) -> None:
+    runs = [Sink(tmp_path / name, run_id=name) for name in ("first", "second")]
+    for number, run in enumerate(runs):
+        run.sink.write(train(1, loss=float(number)))
+    for run in runs:
+        run.sink.close(0)
+    attempts = [pieces(tmp_path / name)[0] for name in ("first", "second")]
+    assert [piece["run"]["run_id"] for piece in attempts] == ["first", "second"]
+    assert [row["train/loss"] for piece in attempts for row in piece["rows"].values()] == [0.0, 1.0]
+
+
+KILLED = """
+import os, signal, sys
+from pathlib import Path
+from llama_c4.storage.metrics.wandb.run_identity import WandbRun
+from llama_c4.storage.metrics.wandb.sink import WandbSink
+run = WandbRun(id="a", mode="offline")
+sink = WandbSink(Path(sys.argv[1]), run, config={}, count_records=lambda: update, message=print)
+for update in range(1, 51):
+    sink.write({"kind": "train", "update": update, "loss": 3.0})
+assert "wandb" not in sys.modules
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_unsupported_private_settings_are_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
+    captured: dict[str, Any] = {}
+
+    def init(**arguments: Any) -> SimpleNamespace:
+        captured.update(arguments)
+        return SimpleNamespace(define_metric=lambda *_, **__: None)
+
+    monkeypatch.setattr(wandb, "init", init)
+    monkeypatch.setitem(wandb_process.PRIVATE_SETTINGS, "x_gone", True)
+    names = ("id", "mode", "dir", "project", "entity", "group", "tags", "name", "config")
+    wandb_process.start_run(dict.fromkeys(names))
+    assert captured["settings"].x_disable_stats is True and not hasattr(captured["settings"], "x_gone")
+
+
+@pytest.mark.slow
+def test_killed_run_loses_no_records(tmp_path: Path) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run([sys.executable, "-c", KILLED, str(tmp_path)], env=environment)
+    assert done.returncode == -9
+    while not list((tmp_path / "wandb").glob("offline-run-*/run-*.wandb")):
+        time.sleep(0.1)
+    while (attempts := pieces(tmp_path))[0]["exit"] is None:
+        time.sleep(0.2)
+    assert attempts[0]["exit"] == 1 and list(attempts[0]["rows"]) == list(range(2, 102, 2))
+
+
+# --- failures never affect the run ------------------------------------------------------------------------------------
+
+
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    """Replace the W&B subprocess with another program."""
+    (tmp_path / "process.py").write_text(code)
+    monkeypatch.setattr(wandb_process, "__file__", str(tmp_path / "process.py"))
+
+
+def descendants(name: str) -> list[int]:
+    """List the descendant processes with the given name."""
+    pids, parents = [], {os.getpid()}
+    for _ in range(5):
+        for status in Path("/proc").glob("[0-9]*/stat"):
+            try:
+                head, _, tail = status.read_text().rpartition(")")
+            except OSError:
+                continue
+            if int(tail.split()[1]) in parents:
+                parents.add(int(status.parent.name))
+                pids += [int(status.parent.name)] if name in head else []
+    return sorted(set(pids))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["wandb-core", "python"])
+def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> None:
+    run, before = Sink(tmp_path / "run"), set(descendants(name))
+    run.sink.write(train(1))
+    while not list((tmp_path / "run").glob("wandb/offline-run-*/*.wandb")):
+        time.sleep(0.05)
+    victims = set(descendants(name)) - before if name == "wandb-core" else {run.sink._pipe._process.pid}  # type: ignore[union-attr]
+    assert len(victims) == 1
+    os.kill(victims.pop(), 9)
+    assert run.wait_for_message().startswith("warning: W&B")
+    run.sink.write(train(9999))
+    run.sink.close(0)
+    assert len(run.messages) == 1 and "llama-c4 wandb-sync" in run.messages[0]
+
+
+def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "wandb.py").write_text("raise ImportError('no module named wandb')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    run = Sink(tmp_path / "run")
+    assert re.search(r"not installed.*pip install 'llama-c4\[wandb\]'", run.wait_for_message())
+
+
+@pytest.mark.slow
+def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        monkeypatch.setenv("WANDB_BASE_URL", f"http://127.0.0.1:{silent_server.getsockname()[1]}")
+        run = Sink(tmp_path / "run", settings=ONLINE, close_seconds=0.5)
+        run.sink.write(train(1))
+        run.sink.close(0)
+    assert len(run.messages) == 1 and "0.5 seconds" in run.messages[0]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("wandb_server")
+def test_missing_api_key_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("WANDB_API_KEY")
+    run = Sink(tmp_path / "run", settings=ONLINE)
+    assert "No API key configured" in run.wait_for_message()
+
+
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        ("import time; time.sleep(600)", "0.3 seconds"),
+        ("raise SystemExit(7)", "its process"),
+        ("import os, time; os.close(0); time.sleep(600)", "has exited|0.3 seconds"),
+    ],
+)
+def test_hung_or_dead_process_never_blocks_a_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, reason: str
+) -> None:
+    script(tmp_path, monkeypatch, code)
+    run = Sink(tmp_path / "run", close_seconds=0.3)
+    process = run.sink._pipe._process  # type: ignore[union-attr]
+    for update in range(5000):  # far more than a pipe holds
+        run.sink.write(train(update))
+    run.sink.close(0)
+    run.sink.close(0)
+    assert process.poll() is None or "sleep" not in code  # it was not waited for
+    process.kill()
+    process.wait()
+    assert len(run.messages) == 1
+    assert any(part in run.messages[0] for part in reason.split("|"))
+
+
+def test_failure_to_start_the_process_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "no-python"))
+    run = Sink(tmp_path / "run")
+    run.sink.write(train(1))
+    run.sink.close(0)
+    assert len(run.messages) == 1 and re.search(r"process .*started.*No such file or directory", run.messages[0])
+
+
+# --- the rebuild ------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def finished(tmp_path: Path) -> Path:
+    """A run folder with records and no W&B files."""
+    folder = tmp_path / "demo"
+    folder.mkdir()
+    journal = JsonlSink(folder / "metrics.jsonl")
+    for update in (20, 40, 60):
+        journal.write(train(update, loss=math.inf if update == 40 else 3.0))
+    journal.close(0)
+    (folder / "dynamics").mkdir()
+    (folder / "dynamics" / "scalars.jsonl").write_text('{"kind": "dynamics", "update": 60, "norm/grad": 1.5}\n')
+    (folder / "config.yaml").write_text(to_yaml(compose_config(["experiment=demo", "logging.wandb.project=mine"])))
+    (folder / "status.json").write_text('{"state": "finished", "run_id": "abc123"}')
+    return folder
+
+
+@pytest.mark.slow
+def test_rebuild_creates_a_complete_run_from_the_records(finished: Path) -> None:
+    study = {"kind": "study", "loss": 3.1, "reach": None, "may_be_best": True}
+    assert rebuild_wandb(finished, mode="offline", study=study) == "abc123-rebuilt"
+    piece = whole_piece(finished)
+    assert (piece["run"]["run_id"], piece["run"]["project"], piece["exit"]) == ("abc123-rebuilt", "mine", 0)
+    assert list(piece["rows"]) == [21, 42, 63, 64, 65] and float(piece["rows"][42]["train/loss"]) == math.inf
+    assert piece["rows"][64]["dynamics/norm/grad"] == 1.5
+    assert {k: v for k, v in piece["rows"][65].items() if k[0] == "s"} == {"study/loss": 3.1, "study/may_be_best": True}
+    assert piece["run"]["config"]["model"]["name"] == "llama"
+
+
+CORRUPTIONS: dict[str, tuple[Callable[[Path], object], str]] = {
+    "no records": (lambda run: (run / "metrics.jsonl").unlink(), r"metrics\.jsonl cannot be read"),
+    "a corrupt line": (lambda run: (run / "metrics.jsonl").write_text("{}\nx\n"), r"metrics\.jsonl, line 2"),
+    "no status": (lambda run: (run / "status.json").unlink(), r"status\.json has no run_id"),
+}
+
+
+@pytest.mark.parametrize("name", CORRUPTIONS)
+def test_rebuild_of_a_corrupt_folder_names_the_file(finished: Path, name: str) -> None:
+    CORRUPTIONS[name][0](finished)
+    with pytest.raises(CheckpointError, match=CORRUPTIONS[name][1]):
+        rebuild_wandb(finished, mode="offline")
+
+
+def test_failed_rebuild_raises(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script(finished, monkeypatch, "import json; print(json.dumps({'failed': 'UsageError: no key'}))")
+    with pytest.raises(TrainingError, match="UsageError: no key"):
+        rebuild_wandb(finished, mode="online")
+
+
+@pytest.mark.slow
+def test_records_wait_for_a_server_that_is_unavailable_at_the_start(
+    tmp_path: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wandb_process, "INIT_SECONDS", 0)
+    wandb_server.failures += [429] * 50  # W&B's default is 20 retries
+    run = Sink(tmp_path / "run", settings=ONLINE)
+    for update in range(1, 46):
+        run.sink.write(train(update))
+    run.sink.close(0)
+    assert [row["global_step"] for row in wandb_server.rows["abc123"]] == list(range(1, 46))
+    assert not wandb_server.failures and len(run.messages) == 1 and "queued" in run.messages[0]
+
+
+@pytest.mark.slow
+def test_denied_access_is_not_retried(tmp_path: Path, wandb_server: WandbServer) -> None:
+    wandb_server.failures += [403] * 50
+    assert "403" in Sink(tmp_path / "run", settings=ONLINE).wait_for_message() and wandb_server.failures
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("received", [0, 2])
+def test_resume_sends_the_records_after_the_last_step_of_the_server(
+    finished: Path, wandb_server: WandbServer, received: int
+) -> None:
+    for step, update in [(21, 20), (42, 40)][:received]:
+        wandb_server.rows["abc123"].append({"_step": step, "global_step": update})
+    run = Sink(finished, settings=ONLINE)
+    run.sink.backfill()
+    run.sink.write(train(80))
+    run.sink.close(0)
+    assert run.messages == [] and [row["_step"] for row in wandb_server.rows["abc123"]] == [21, 42, 63, 64, 81]
+
+
+def test_corrupt_history_does_not_stop_a_resume(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script(finished, monkeypatch, """import sys; sys.stdin.read(); print('{"done": true}')""")
+    (finished / "metrics.jsonl").write_text("x\n")
+    run = Sink(finished, settings=ONLINE)
+    run.sink.backfill()
+    run.sink.close(0)
+    assert len(run.messages) == 1 and "metrics.jsonl, line 1" in run.messages[0]
+
+
+# --- the workspace ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_workspace_charts_use_documented_fields(wandb_server: WandbServer, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("wandb_workspaces")
+    assert main(["wandb-workspace", "lab/mine"]) == 0
+    assert f"saved {wandb_server.url}/lab/mine" in capsys.readouterr().out
+    (view,) = wandb_server.views
+    assert (view["entityName"], view["projectName"], view["displayName"]) == ("lab", "mine", "llama_c4")
+    sections = json.loads(view["spec"])["section"]["panelBankConfig"]["sections"]
+    charts = [panel["config"] for section in sections for panel in section["panels"]]
+    assert [section["name"] for section in sections] == ["Sweep", *CURVES]
+    assert charts[0]["xAxis"] == "config:optim.value.lr" and charts[0]["yAxis"] == "summary:final_validation/loss"
+    documented = {name: (ROOT / "docs" / f"{name}.md").read_text() for name in ("runs", "dynamics")}
+    lines = [chart for chart in charts if "metrics" in chart]
+    assert sum(len(chart["metrics"]) for chart in lines) > 15
+    for chart in lines:
+        for metric in (chart["xAxis"], *chart["metrics"], *filter(None, [chart.get("metricRegex")])):
+            kind, _, field = metric.removesuffix("/.*").partition("/")
+            assert f"`{field}`" in documented["dynamics" if "/" in field else "runs"]
+            assert kind == chart["xAxis"].split("/")[0]
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_sweep_workspace_compares_runs_by_the_swept_settings(tmp_path: Path, wandb_server: WandbServer) -> None:
+    pytest.importorskip("wandb_workspaces")
+    for name, decay in (("a", "0.1"), ("b", "0.2")):
+        (tmp_path / "sweep" / name).mkdir(parents=True)
+        config = compose_config(["experiment=demo", f"optim.weight_decay={decay}", f"run.name={name}"])
+        (tmp_path / "sweep" / name / "config.yaml").write_text(to_yaml(config))
+    assert main(["wandb-workspace", "lab/mine", str(tmp_path / "sweep")]) == 0
+    (view,) = wandb_server.views
+    section = json.loads(view["spec"])["section"]
+    assert view["displayName"] == "llama_c4 sweep"
+    charts = section["panelBankConfig"]["sections"][0]["panels"]
+    assert charts[0]["config"]["xAxis"] == "config:optim.value.weight_decay"
+    assert len(charts[1]["config"]["columns"]) == 2
+    (runs,) = section["runSets"]
+    assert list(runs["runFeed"]["columnPinned"]) == [
+        "run:displayName",
+        "summary:final_validation/loss",
+        "config:optim.value.weight_decay",
+    ]
+    assert '["a", "b"]' in json.dumps(runs["filters"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("wandb_server")
+def test_a_workspace_needs_a_project_and_an_api_key(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pytest.importorskip("wandb_workspaces")
+    assert main(["wandb-workspace", "mine"]) == 2
+    assert re.search(r"mine.*ENTITY/PROJECT", capsys.readouterr().err)
+    monkeypatch.delenv("WANDB_API_KEY")
+    # In a new process, because wandb caches the credentials of earlier tests.
+    command = [sys.executable, "-m", "llama_c4", "wandb-workspace", "lab/mine"]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert "lab/mine: cannot save" in result.stderr and "API key" in result.stderr
+
+
+# --- the command ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_wandb_sync_uploads_a_folder_of_runs_and_reports_failures(
+    finished: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(finished, finished.parent / "empty")
+    (finished.parent / "empty" / "metrics.jsonl").unlink()
+    assert main(["wandb-sync", "--offline", str(finished.parent)]) == 1
+    captured = capsys.readouterr()
+    assert f"{finished}: W&B run abc123-rebuilt" in captured.out and "metrics.jsonl cannot be read" in captured.err
+    assert [list(piece["rows"]) for piece in pieces(finished)] == [[21, 42, 63, 64]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["finished", "abandoned", "failed"])
+def test_wandb_leaves_no_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
+    (temporary := tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    feed = WandbPipe(build_init_arguments(tmp_path, OFFLINE, {}))
+    feed.put({} if ending == "failed" else build_log_item(train(1), 1))
+    if ending == "abandoned":  # as when the training process is killed
+        feed.abandon()
+        feed._process.wait()
+    else:
+        feed.finish(600)
+        assert (feed.poll_error() is None) == (ending == "finished")
+    assert list(temporary.iterdir()) == []

@@ -1,0 +1,125 @@
+"""Grouping runs into the lines of a figure, and labelling them."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from llama_c4.studies.report.plotting.catalog import PLOTS
+from llama_c4.studies.report.plotting.grouping import MAX_LINES, build_lines, select_plotted_runs
+from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.results.labels import build_run_labels
+from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
+from llama_c4.studies.run_table import sort_by_rank
+from tests.fake_runs import BATCH_TOKENS, healthy, write_run
+
+
+def test_seeds_form_one_line_with_mean_and_range(tmp_path: Path) -> None:
+    for seed in (0, 1, 5):
+        write_run(tmp_path, f"seed-{seed}", seed=seed, loss=lambda update, s=seed: healthy(update) + s)
+    (line,) = build_lines(scan(tmp_path))
+    train = PLOTS[0].build_series([line])[0]
+    assert train.band is not None
+    x = np.arange(1, 121)
+    expected = np.array([healthy(int(update)) for update in x])
+    np.testing.assert_array_equal(train.curve.x, x * BATCH_TOKENS)
+    np.testing.assert_allclose(train.curve.y, expected + 2)
+    np.testing.assert_allclose(train.band.low, expected)
+    np.testing.assert_allclose(train.band.high, expected + 5)
+
+
+def test_band_is_a_ci_given_enough_seeds(tmp_path: Path) -> None:
+    gaps = {0.001: 0.0, 0.002: 0.01, 0.5: 1.0}
+    for lr, gap in gaps.items():
+        for seed in (0, 1, 5):
+            width = 0.1 if lr == 0.5 else 0.001
+            write_run(
+                tmp_path,
+                f"{lr}-{seed}",
+                lr=lr,
+                seed=seed,
+                loss=lambda u, m=gap, w=width, s=seed: healthy(u) + m + w * s,
+            )
+    lines = build_lines(scan(tmp_path))
+    assert PLOTS[0].describe_bands(lines) == "95% CI, assuming similar sds"
+    near, _, far = [series for series in PLOTS[0].build_series(lines) if series.layer.kind == "final_validation"]
+    assert near.band is not None and far.band is not None
+    deviation = np.std([0, 1, 5], ddof=1) / 3**0.5
+    assert (near.band.high - near.curve.y)[0] == pytest.approx(
+        2.77645 * 0.001 * deviation, rel=1e-4
+    )  # 4 degrees of freedom
+    assert (far.band.high - far.curve.y)[0] == pytest.approx(4.30265 * 0.1 * deviation, rel=1e-4)  # its own 2
+    (rate,) = [plot for plot in PLOTS if plot.name == "rate"]
+    assert rate.describe_bands(lines) == "range across seeds"
+
+
+def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path) -> None:
+    write_run(tmp_path, "a", seed=0)
+    write_run(tmp_path, "b", seed=1)
+    write_run(tmp_path, "b-again", seed=1)
+    write_run(tmp_path, "diverged", seed=2, loss=lambda update: math.nan)
+    write_run(tmp_path, "unfinished", seed=3, updates=60, state="interrupted")
+    lines = {tuple(run.name for run in line.runs): line.label for line in build_lines(scan(tmp_path))}
+    assert list(lines) == [("a", "b"), ("b-again",), ("diverged",), ("unfinished",)]
+    assert len(set(lines.values())) == 4
+
+
+def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
+    (line,) = build_lines([read_run(write_run(tmp_path, "run"))])
+    assert all(series.band is None for series in PLOTS[0].build_series([line]))
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ([{"optim.lr": 0.1}, {"optim.lr": 0.2}], ["lr=0.1", "lr=0.2"]),
+        ([{"optim.name": "adamw"}, {"optim.name": "muon", "optim.momentum": 0.9}], ["adamw", "muon momentum=0.9"]),
+        ([{"a.x": 1, "b.x": 2}, {"a.x": 2, "b.x": 1}], ["a.x=1 b.x=2", "a.x=2 b.x=1"]),
+        ([{"optim.lr": 1, "runtime.threads": 1}, {"optim.lr": 2, "runtime.threads": 2}], ["lr=1", "lr=2"]),
+        ([{"runtime.threads": 1}, {"runtime.threads": 2}], ["threads=1", "threads=2"]),
+        ([{"optim.lr": 1, "runtime.seed": 1}, {"optim.lr": 1, "runtime.seed": 2}], ["seed=1", "seed=2"]),
+        ([{"run.name": "a"}, {"run.name": "b"}], ["", ""]),
+        ([{"data.passes": 1}, {}], ["", ""]),  # the second run predates this setting
+    ],
+)  # fmt: skip
+def test_label_has_the_differing_settings(settings: list[dict[str, object]], expected: list[str]) -> None:
+    assert build_run_labels(settings) == expected
+
+
+@pytest.mark.slow
+def test_preset_model_is_labelled_by_name(tmp_path: Path) -> None:
+    sizes = [write_run(tmp_path, size, overrides=(f"model={size}",)) for size in ("20m", "50m")]
+    assert [label.split()[0] for label in build_run_labels([read_run(folder).settings for folder in sizes])] == [
+        "20m",
+        "50m",
+    ]
+
+
+def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -> None:
+    write_run(tmp_path, "text-a")
+    write_run(tmp_path, "text-b", overrides=("data.cache_dir=elsewhere", "data.shard_tokens=4096"))
+    write_run(tmp_path, "small", overrides=("model.vocab_size=1024",))
+    write_run(tmp_path, "chain", overrides=("data=markov",))
+    write_run(tmp_path, "other-chain", overrides=("data=markov", "data.successors=2"))
+    groups = {name: [run.name for run in runs] for name, runs in group_by_corpus(scan(tmp_path)).items()}
+    assert groups == {
+        "markov, vocabulary of 4,096 successors=8": ["chain"],
+        "markov, vocabulary of 4,096 successors=2": ["other-chain"],
+        "sample, vocabulary of 1,024": ["small"],
+        "sample, vocabulary of 4,096": ["text-a", "text-b"],
+    }
+
+
+def test_only_the_best_recipes_of_a_large_study_are_plotted(tmp_path: Path) -> None:
+    template = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
+
+    def run(rate: int, seed: int) -> RunSummary:
+        settings = {**template.settings, "optim.lr": rate, "runtime.seed": seed}
+        return replace(template, path=Path(f"{rate}-{seed}"), settings=settings, result={"loss": rate + seed / 100})
+
+    plotted = select_plotted_runs(sort_by_rank([run(rate, seed) for rate in range(25) for seed in (0, 1)]))
+    assert [run.name for run in plotted] == [f"{rate}-{seed}" for rate in range(MAX_LINES) for seed in (0, 1)]

@@ -1,0 +1,143 @@
+"""The study card: effects, limitations and suggestions."""
+
+import json
+import math
+import re
+
+import pytest
+from markdown_it import MarkdownIt
+
+from llama_c4.commands.main import main
+from llama_c4.studies.report.study_summary import card_to_json, read_studies, render_markdown, render_study_section
+from llama_c4.studies.setting_effects import find_boundary_optima, list_diverging_values, list_effects
+from tests.studies.fake_studies import write_study
+from tests.studies.stats.published import COSINE
+
+SEEDS = (42, 43, 44)
+
+
+def runs(*losses):
+    return dict(zip(SEEDS, losses, strict=False))
+
+
+def lr(value, beta2=0.98):
+    return (("optim.lr", value), ("optim.beta2", beta2))
+
+
+CELLS = {
+    lr(0.002): runs(4.700, 4.703, 4.699),
+    lr(0.004): runs(4.601, 4.606, 4.602),
+    lr(0.005): runs(4.604, 4.605, 4.600),
+    lr(0.008): runs(4.640, 4.646, 4.641),
+    lr(0.016): runs(4.9, math.nan, 5.0),
+    lr(0.004, 0.5): runs(4.63, 4.632, 4.631),
+}
+
+
+@pytest.fixture
+def study(tmp_path):
+    write_study(tmp_path / "rates", CELLS)
+    return tmp_path / "rates"
+
+
+def test_effects_give_the_loss_increase_of_each_value(study):
+    (summary,) = read_studies(study)
+    effects = {(effect.setting, effect.value): effect for effect in list_effects(summary)}
+    assert {key: effect.verdict for key, effect in effects.items()} == {
+        ("optim.lr", "0.002"): "worse",
+        ("optim.lr", "0.005"): "undecided",
+        ("optim.lr", "0.008"): "worse",
+        ("optim.beta2", "0.5"): "worse",
+    }
+    slow = effects["optim.lr", "0.002"]
+    assert slow.costs == pytest.approx((0.099 + 0.097 + 0.097) / 3)
+    assert slow.interval[0] < slow.costs < slow.interval[1]
+
+
+def test_card_states_its_limitations(study):
+    text = render_markdown(study)
+    assert render_markdown(study) == text
+    assert "exploratory" in text
+    assert "Inconclusive: `beta2=0.98 lr=0.005`. All other" in text
+    assert "highest `optim.beta2`: try higher" in text
+    assert "1 of 18 runs: `run-4-43` diverged" in text
+    assert re.search(r"fixed.*: `data=sample`", text)
+
+
+def test_inconclusive_result_suggests_more_seeds(tmp_path):
+    workers = {(("topology.num_workers", n),): COSINE[f"{name} 80"] for n, name in {1: "sync", 4: "4 workers"}.items()}
+    write_study(tmp_path, workers)
+    text = render_markdown(tmp_path)
+    assert "20 seeds per recipe" in text
+    assert "try lower" not in text and "try higher" not in text
+
+
+def test_single_seeds_are_not_tested(tmp_path):
+    write_study(tmp_path, {lr(0.002): runs(4.7), lr(0.004): runs(4.6)})
+    (summary,) = read_studies(tmp_path)
+    assert [effect.verdict for effect in list_effects(summary)] == ["observed"]
+    assert "| not tested |" in render_markdown(tmp_path)
+
+
+def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
+    def cell(decay, **settings):
+        return (("optim.weight_decay", decay), *((f"optim.{name}", value) for name, value in settings.items()))
+
+    cells = {cell(0): runs(4.6, 4.601, 4.602), cell(0.1): runs(4.603, 4.604, 4.605)}
+    cells |= {cell(0.2): runs(4.61, 4.611, 4.612), cell(9.0): runs(math.nan)}
+    write_study(tmp_path, cells | {cell(0.1, momentum=0.5): runs(4.9)})  # the others predate this setting
+    (summary,) = read_studies(tmp_path)
+    assert (find_boundary_optima(summary), list_diverging_values(summary)) == ({}, ["optim.weight_decay=9.0"])
+    assert [
+        (effect.interval, effect.verdict) for effect in list_effects(summary) if effect.setting == "optim.momentum"
+    ] == [(None, "worse")]
+    assert re.search(r"No recipe.*`optim\.weight_decay=9\.0`.*finished", render_markdown(tmp_path))
+
+
+def test_single_recipe_suggests_a_second_recipe_not_more_seeds(tmp_path):
+    write_study(tmp_path, {lr(0.004): runs(4.601, 4.606, 4.602)})
+    text = render_markdown(tmp_path)
+    assert "second recipe" in text
+    assert "other seeds, such as" not in text
+
+
+def test_variance_is_not_shared_across_corpora(tmp_path):
+    other = [(*lr(rate), ("data.name", "c4")) for rate in (0.002, 0.004)]
+    write_study(tmp_path, CELLS | {other[0]: runs(3.7), other[1]: runs(3.6)})
+    known, unknown = read_studies(tmp_path)
+    assert known.noise is not None
+    assert unknown.noise is None
+
+
+def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):
+    write_study(tmp_path, CELLS | {lr(0.004): {**CELLS[lr(0.004)], 7: 4.600, 8: 4.602}})
+    assert "4.6010 (mean of 2 seeds)" in render_markdown(tmp_path)
+
+
+def test_json_output_is_strict(study, capsys):
+    assert main(["card", str(study), "--json"]) == 0
+    card = json.loads(capsys.readouterr().out)
+    assert card == json.loads(json.dumps(card_to_json(study)))
+    assert card["studies"][0]["claims"][0]["verdict"] == "worse"
+    assert list(card["studies"][0]["losses"].values())[4] == {"42": 4.9, "43": None, "44": 5.0}
+
+
+@pytest.mark.slow
+def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
+    folder = tmp_path / "not there yet" / "later"
+    assert main(["card", str(folder), "--ask", "Does `<b>0.004</b>` win | or not?"]) == 0
+    assert re.search(r"No run .*started", render_markdown(folder))
+    assert main(["card", str(folder), "--ask", "Another one?"]) == 2
+    assert "already registered" in capsys.readouterr().err
+    write_study(folder, CELLS)
+    assert "Does `&lt;b&gt;0.004&lt;/b&gt;` win | or not?" in MarkdownIt().render(render_markdown(folder))
+    assert "<b>" not in render_study_section(read_studies(folder), {"time": "2026-01-01T00:00:00", "question": "<b>?"})
+    write_study(tmp_path / "done", CELLS)
+    assert main(["card", str(tmp_path / "done"), "--ask", "Too late?"]) == 2
+    assert "final loss" in capsys.readouterr().err
+
+
+def test_user_text_is_escaped(tmp_path):
+    write_study(tmp_path, {(("optim.name", "a|b`<i>"),): runs(1, 2), (("optim.name", "c"),): runs(3, 4)})
+    assert r"a\|b'<i>" in render_markdown(tmp_path)
+    assert "<i>" not in render_study_section(read_studies(tmp_path))

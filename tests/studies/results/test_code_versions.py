@@ -1,0 +1,55 @@
+"""Runs are pooled only if their user code is the same, or was accepted as the same."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from llama_c4.runtime.user_code.record import add_versions
+from llama_c4.runtime.user_code.snapshot import Snapshot
+from llama_c4.studies.results.code_versions import list_code_warnings
+from llama_c4.studies.results.final_losses import group_by_recipe
+from llama_c4.studies.results.run_summary import scan
+from tests.fake_runs import write_run
+
+
+def write(parent: Path, seed: int, *versions: str, key: str = "optim", overrides: tuple[str, ...] = ()) -> None:
+    folder = write_run(parent, f"s{seed}", seed=seed, overrides=overrides or (f"{key}._target_=mine.Class",))
+    for version in versions:
+        add_versions(folder, {key: Snapshot(target="mine.Class", files={"mine.py": version}, libraries={})})
+
+
+def group_seeds(folder: Path) -> list[list[object]]:
+    return [[run.seed for run in recipe.runs] for recipe in group_by_recipe(scan(folder))]
+
+
+def test_accepted_edits_link_versions_transitively(tmp_path: Path) -> None:
+    for seed, versions in enumerate(["a", "c", "ab", "bc", "d", ""]):
+        write(tmp_path, seed, *versions)
+    assert group_seeds(tmp_path) == [[0, 1, 2, 3], [4], [5]]
+    assert group_by_recipe(scan(tmp_path))[-1].label == "code=unrecorded"
+    assert len(group_by_recipe(scan(tmp_path, pool_code=True))) == 1
+
+
+def test_runs_with_the_same_code_have_no_code_setting(tmp_path: Path) -> None:
+    write(tmp_path, 0, "a")
+    write(tmp_path, 1, "a")
+    runs = scan(tmp_path)
+    assert not any("optim._code_" in run.settings for run in runs) and list_code_warnings(runs) == []
+
+
+def test_only_callbacks_that_affect_training_distinguish_recipes(tmp_path: Path) -> None:
+    callback = "+callbacks.c._target_=mine.Class"
+    write_run(tmp_path, "s0", seed=0)
+    write(tmp_path, 1, overrides=(callback,))
+    write(tmp_path, 2, overrides=(callback, "+callbacks.c.affects_training=true"))
+    assert group_seeds(tmp_path) == [[0, 1], [2]]
+    assert "c=Class" in group_by_recipe(scan(tmp_path))[1].label
+
+
+def test_different_versions_of_the_package_are_pooled_with_a_warning(tmp_path: Path) -> None:
+    for seed, digest in enumerate(("1" * 64, "2" * 64)):
+        path = write_run(tmp_path, f"s{seed}", seed=seed) / "environment.json"
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"source_sha256": digest}))
+    (warning,) = list_code_warnings(scan(tmp_path))
+    assert group_seeds(tmp_path) == [[0, 1]] and "llama_c4" in warning and "22222222" in warning

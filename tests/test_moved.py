@@ -1,0 +1,35 @@
+"""Released module paths keep working."""
+
+import importlib
+import pickle
+import subprocess
+import sys
+
+import pytest
+
+from llama_c4._moved import MOVED
+from llama_c4.launch.campaign.select import select_slot
+from llama_c4.launch.job import import_function
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED.items())
+def test_both_paths_name_one_module(old, new):
+    assert importlib.import_module(old) is importlib.import_module(new)
+    assert sys.modules[new].__spec__.name == new
+
+
+def test_names_in_job_folders_resolve_to_the_current_function():
+    assert import_function("llama_c4.campaign.select:select_slot") is select_slot
+    assert pickle.loads(b"cllama_c4.campaign.select\nselect_slot\n.") is select_slot
+
+
+def test_a_missing_submodule_is_reported_under_the_requested_name():
+    with pytest.raises(ModuleNotFoundError, match=r"llama_c4\.benchmark\.nothing"):
+        importlib.import_module("llama_c4.benchmark.nothing")
+
+
+@pytest.mark.slow
+def test_python_m_runs_a_moved_module():
+    command = [sys.executable, "-m", "llama_c4.physics.crossed_seeds", "--help"]
+    process = subprocess.run(command, capture_output=True, text=True)
+    assert (process.returncode, process.stderr) == (0, "") and "usage:" in process.stdout

@@ -1,0 +1,162 @@
+"""The GPU suite: a CPU smoke test, and the formatting of its results page."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from llama_c4.config.compose import compose_config
+from llama_c4.tools.benchmark import gpu_suite, two_ranks
+from llama_c4.tools.benchmark.gpu_suite import RUN_OVERRIDES, build_run_overrides, format_page, run_suite
+from llama_c4.tools.profiling.interleave import Result
+from llama_c4.tools.profiling.measure import measure_runs
+from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+
+
+def cells(row: str) -> list[str]:
+    """Split a Markdown table row into cells."""
+    return [cell.strip() for cell in row.strip("|").split("|")]
+
+
+@pytest.mark.slow
+def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        gpu_suite, "TRIAL_PROTOCOL", replace(gpu_suite.TRIAL_PROTOCOL, limit_seconds=600)
+    )  # allow for a busy machine
+    monkeypatch.setitem(gpu_suite.COMMANDS, "output-head", "this")  # a stdlib module that prints and exits
+    records = tmp_path / "outputs/benchmarks.jsonl"
+    assert run_suite(["packed-4", "output-head"], records=records, budget_minutes=15, is_trial=True) == 0
+    line = json.loads(records.read_text())
+    assert (line["benchmark"], line["run"], line["status"]) == ("gpu_suite", "packed-4", "measured")
+    (output_dir,) = (tmp_path / "outputs/gpu_suite").iterdir()
+    assert (output_dir / "page.md").read_text().count("not measured") == 9
+    assert "Zen of Python" in (output_dir / "output-head.txt").read_text()
+
+
+@pytest.mark.cuda
+def test_gpu_phase_times_add_up_and_host_syncs_are_counted() -> None:
+    config = compose_config(
+        [*build_run_overrides("packed-4", is_trial=True), "runtime.device=cuda", "runtime.compile=false"]
+    )
+    protocol = TimingProtocol(warmup=3, windows=1, updates=5, use_real_data=False, limit_seconds=600)
+    result = measure_runs({"run": MeasuredRun(config)}, protocol)["run"]
+    seconds = config.training.batch_tokens / result["targets_per_second"]
+    assert min(result["part_seconds"].values()) >= 0 and sum(result["part_seconds"].values()) > 0
+    if torch.cuda.get_device_name() != "emulated GPU":  # whose times depend on the load of the CPU
+        assert sum(result["part_seconds"].values()) == pytest.approx(seconds, rel=0.05)
+    assert result["host_syncs_per_update"] is not None
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
+def test_missing_gpu_gives_one_line_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("sys.argv", ["gpu_suite"])
+    with pytest.raises(SystemExit) as stop:
+        gpu_suite.main()
+    message = capsys.readouterr().err
+    assert stop.value.code == 2 and "no CUDA device" in message and message.count("\n") == 1
+
+
+def test_page_keeps_results_from_before_an_interrupt(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def measured(runs: dict[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
+        if "20m" not in runs:
+            raise KeyboardInterrupt
+        return {"20m": {"status": "measured", "targets_per_second": 1234567, "peak_memory_bytes": 2**30}}
+
+    monkeypatch.setattr(gpu_suite, "measure_runs", measured)
+    records = tmp_path / "benchmarks.jsonl"
+    monkeypatch.setattr("sys.argv", ["gpu_suite", "--trial", "--records", str(records), "--runs", "20m", "90m"])
+    with pytest.raises(SystemExit) as stop:
+        gpu_suite.main()
+    (page_file,) = tmp_path.glob("gpu_suite/*/page.md")
+    assert stop.value.code == 130 and str(page_file.parent) in capsys.readouterr().out
+    assert "1,234,567" in page_file.read_text()
+
+
+def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    limits: dict[str, float] = {}
+
+    def command(name: str, output_path: Path, *, is_trial: bool, limit_seconds: float) -> Result:
+        limits[name] = limit_seconds
+        return {"status": "measured", "reason": ""}
+
+    monkeypatch.setattr(gpu_suite, "_run_command", command)
+    run_suite(["parity", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=False)
+    assert limits["parity"] <= 180 < 1800 < limits["tuner"]
+
+
+@pytest.mark.parametrize(
+    ("num_gpus", "status", "exit_code", "verdict"),
+    [
+        (1, None, 0, "were not checked: needs two GPUs, but found 1"),
+        (2, "measured", 0, "agree with one process"),
+        (2, "error", 1, "failed or differ"),
+    ],
+)
+def test_two_ranks_are_checked_only_with_two_gpus(
+    num_gpus: int, status: str | None, exit_code: int, verdict: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    monkeypatch.setattr(gpu_suite, "_run_command", lambda *_, **__: {"status": status, "reason": ""})
+    assert run_suite(["two-ranks"], records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code
+    (page_file,) = tmp_path.glob("gpu_suite/*/page.md")
+    assert f"Two ranks {verdict}" in page_file.read_text()
+
+
+@pytest.mark.slow
+def test_two_rank_check_passes_with_gloo(capsys: pytest.CaptureFixture[str]) -> None:
+    two_ranks.main(gpu_suite.TRIAL_ARGS["two-ranks"].split())
+    assert capsys.readouterr().out.count(" agrees ") == 3
+
+
+@pytest.mark.parametrize("difference", [1e-9, math.nan])
+def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(two_ranks, "compare_world_sizes", lambda *_: {"sync-adamw": (difference, 1e-10)})
+    with pytest.raises(SystemExit, match="1"):
+        two_ranks.main(["--device", "cpu"])
+
+
+def test_broken_cuda_graph_misses_the_loss_goal() -> None:
+    result = {"status": "measured", "targets_per_second": 1e6}
+    for losses, verdict in (([10.4, 9.81], "reached"), ([10.4, 10.4], "missed")):
+        results = {"accumulation": result | {"losses": [10.4, 9.8]}, "accumulation-graph": result | {"losses": losses}}
+        (row,) = (line for line in format_page(results, is_trial=False).splitlines() if "loss difference" in line)
+        assert cells(row)[3] == verdict
+
+
+@pytest.mark.slow
+def test_runs_have_the_batch_sizes_of_their_goals() -> None:
+    configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUN_OVERRIDES}
+    batches = {name: config.training.batch_tokens for name, config in configs.items()}
+    assert batches == {
+        "20m": 131072, "90m": 32768, "packed-4": 131072, "packed-8": 131072, "accumulation": 11 * 4 * 512,
+        "accumulation-graph": 11 * 4 * 512,
+    }  # fmt: skip
+
+
+def test_page_marks_goals_as_reached_missed_or_not_measured() -> None:
+    environment = {"hardware": {"cpu": "C", "gpu": None}, "versions": {"torch": "2"}, "precision": "bfloat16"}
+
+    def measured(rate: float, syncs: float) -> Result:
+        numbers = {"targets_per_second": rate, "peak_memory_bytes": 9 * 2**30, "recompilations": 0}
+        return {"status": "measured", "environment": environment, "host_syncs_per_update": syncs, **numbers}
+
+    results = {"20m": measured(2.4e6, 0), "packed-4": measured(2.4e6, 1), "90m": {"status": "time_out", "reason": "…"}}
+    text = format_page(results, is_trial=False)
+    assert "torch 2" in text and "were not all compared" in text
+    assert "do not all agree" in format_page({"parity": {"status": "error", "reason": "exit code 1"}}, is_trial=False)
+    assert [cells(row)[3] for row in text.splitlines() if row.startswith("| ")][1:] == [
+        "reached",
+        "reached",
+        "not measured",
+        "reached",
+        *["not measured"] * 4,
+        "reached",
+        "missed",
+    ]

@@ -1,0 +1,112 @@
+"""Parity checks pass on this machine and detect wrong implementations."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from llama_c4.commands.main import main
+from llama_c4.config.schema import RunConfig
+from llama_c4.model.accounting import CHUNK_ROWS
+from llama_c4.tools.parity import runner
+from llama_c4.tools.parity.cases import CASE_GROUPS, CASES, TOLERANCES
+from llama_c4.tools.parity.trace import Trace
+from tests.end_to_end.conftest import SHAPE
+
+SMALL = [*SHAPE, "runtime.device=cpu", "runtime.threads=1"]
+
+
+def verdicts(output: str) -> dict[str, str]:
+    """Map each case's label to the last word of its row."""
+    return {line[:26].strip(): line.split()[-1] for line in output.splitlines()[1:]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("precision", ["float64", "float32"])
+def test_all_implementations_agree(precision: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["parity", *SMALL, f"runtime.precision={precision}", "--skip", "compiled"]) == 0
+    verdict_by_case = verdicts(capsys.readouterr().out)
+    always = ("attention=auto", "attention=math", "loss=chunked", "optimizer_kernel=fused", "3 micro-steps")
+    assert {verdict_by_case[name] for name in (*always, "2 packed workers")} == {"yes"}
+    assert verdict_by_case["precision=bfloat16"] == "checked"  # "not checked"
+
+
+@pytest.mark.parametrize("factor", [1.001, float("nan")])
+def test_wrong_kernel_fails_only_its_own_cases(
+    factor: float, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    fused = torch.nn.functional.scaled_dot_product_attention
+
+    def wrong(q: Tensor, k: Tensor, v: Tensor, **options: Any) -> Tensor:
+        return fused(q, k, factor * v, **options)
+
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", wrong)
+    skip_args = [arg for group in ("compiled", "transformers", "packed", "bfloat16") for arg in ("--skip", group)]
+    assert main(["parity", *SMALL, *skip_args]) == 1
+    output = capsys.readouterr().out.splitlines()
+    wrong = [line[:26].strip() for line in output if " NO" in line]
+    assert wrong == ["attention=auto", "attention=math"] and verdicts("\n".join(output))["loss=chunked"] == "yes"
+
+
+@pytest.mark.slow
+def test_compiled_loss_case_has_full_chunks_and_a_remainder(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[tuple[str, int, int]] = []
+
+    def record(config: RunConfig, **_: object) -> Trace:
+        if (config.runtime.loss, config.runtime.compile) == ("chunked", True):
+            rows = config.training.micro_batch_size * config.model.context_length
+            calls.append((config.runtime.precision, *divmod(rows, CHUNK_ROWS["cuda"])))
+        return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
+
+    monkeypatch.setattr(runner, "trace_losses", record)
+    assert main(["parity", "model=20m", "--skip", "transformers"]) == 0
+    assert [precision for precision, whole, rest in calls if whole >= 2 and rest] == ["float32", "bfloat16"]
+
+
+def test_unsupported_overrides_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["parity", "runtime.loss=chunked", "training.batch_tokens=64"]) == 2
+    output = capsys.readouterr().err
+    assert "runtime.loss=chunked: " in output and "training.batch_tokens=64: " in output
+    assert "runtime.device=" in output  # one of the accepted keys
+
+
+ONLY_COMPILED = [f"--skip={group}" for group in CASE_GROUPS if group != "compiled"]
+
+
+def test_a_broken_compiler_fails_with_its_reason(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path
+) -> None:
+    def fail(*operands: Tensor) -> Tensor:
+        raise torch._dynamo.exc.TorchDynamoException("no-such-compiler")
+
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr(torch, "compile", lambda function, **_: fail)
+    assert main(["parity", *SMALL, *ONLY_COMPILED]) == 1
+    output = capsys.readouterr().out
+    assert output.count("no-such-compiler") == 3 and f"0 passed, 3 failed, {len(CASES) - 3} skipped" in output
+
+
+def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
+    ones = torch.ones(1_000_320)
+    reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
+    wrong = replace(reference, gradient=torch.cat((torch.zeros(320), ones[320:])))
+    _, whole, tensor, _ = wrong.compute_differences(reference)
+    assert whole < TOLERANCES["bfloat16"][1] and tensor == 1 > TOLERANCES["bfloat16"][2]
+
+
+@pytest.mark.slow
+def test_gpu_compares_compiled_with_eager_at_full_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+
+    def record(config: RunConfig, **_: object) -> Trace:
+        calls.append((config.model.hidden_size, config.training.micro_batch_size, config.runtime.compile))
+        return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
+
+    monkeypatch.setattr(runner, "trace_losses", record)
+    monkeypatch.setattr(runner, "resolve_device_type", lambda choice: torch.device("cuda"))
+    assert main(["parity", "runtime.device=cpu", *ONLY_COMPILED]) == 0
+    assert {(320, 128, True), (320, 128, False)} <= set(calls)

@@ -1,0 +1,21 @@
+"""Short training runs for measurements."""
+
+from __future__ import annotations
+
+import pytest
+
+from llama_c4.config.compose import compose_config
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.tools.profiling.timed_run import train_briefly
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
+from llama_c4.training_plan import Update
+from tests.end_to_end.conftest import DATA, SHAPE
+
+
+@pytest.mark.parametrize("accumulator", ACCUMULATORS)
+def test_full_batch_trains_with_every_accumulator(accumulator: str) -> None:
+    overrides = ["trainer=full_batch", f"trainer.accumulator={accumulator}", "data.fixed_tokens=512"]
+    config = compose_config([*SHAPE, *DATA, *overrides, "runtime=cpu", "runtime.threads=1"])
+    done: list[Update] = []
+    train_briefly(config, build_runtime(config.runtime), 2, done.append)
+    assert [update.number for update in done] == [1, 2]
