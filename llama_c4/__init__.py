@@ -11,8 +11,7 @@ from llama_c4._moved import MovedModuleFinder
 
 if TYPE_CHECKING:
     from llama_c4.analysis.tasks.entry import load_harness_model
-    from llama_c4.api.config import compose
-    from llama_c4.api.training import prepare, train
+    from llama_c4.api import compose, prepare, train
     from llama_c4.config.errors import TrainingError, UserError
     from llama_c4.run.loading.inference import load
     from llama_c4.studies.recipes import recipes
@@ -41,12 +40,12 @@ _MODULE_BY_EXPORT = {
     "TrainingContext": "llama_c4.trainer.callback",
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
-    "compose": "llama_c4.api.config",
+    "compose": "llama_c4.api",
     "load": "llama_c4.run.loading.inference",
     "load_harness_model": "llama_c4.analysis.tasks.entry",
-    "prepare": "llama_c4.api.training",
+    "prepare": "llama_c4.api",
     "recipes": "llama_c4.studies.recipes",
-    "train": "llama_c4.api.training",
+    "train": "llama_c4.api",
     "trial": "llama_c4.studies.trials.trial",
 }
 
@@ -57,8 +56,7 @@ def __getattr__(name: str) -> Any:
     from llama_c4.runtime.platform_check import exit_on_windows
 
     exit_on_windows()
-    from llama_c4.runtime.process_state import restore_process_state
-    from llama_c4.runtime.torch_import import defer_interrupts
+    from llama_c4.runtime.process_state import defer_interrupts, restore_process_state
 
     with restore_process_state(), defer_interrupts():
         globals()[name] = value = getattr(import_module(_MODULE_BY_EXPORT[name]), name)

@@ -3,6 +3,8 @@
 In identifiers, a *block* is one training sequence of `context_length` (T) tokens, and *targets* is a count of training
 tokens. A *virtual epoch* is a stretch of training that ends with an evaluation. It is not a pass over the data, and
 nothing is reset when it ends. All arithmetic uses exact fractions of the decimal values in the config.
+
+Select the epochs to checkpoint under `training.checkpoint_policy`. Does not import torch.
 """
 
 from __future__ import annotations
@@ -293,3 +295,26 @@ def _compute_update_boundaries(total: Fraction, epoch: Fraction, batch_tokens: i
                 f"update at training.batch_tokens={batch_tokens}. Use a longer epoch or a smaller batch."
             )
     return updates
+
+
+def select_checkpoint_epochs(training: TrainingConfig, *, num_epochs: int) -> tuple[int, ...]:
+    """Return the epochs (1-based) after which an epoch checkpoint is saved.
+
+    The `interval` policy selects every n-th epoch and the last epoch. `explicit` selects the listed epochs. `final` and
+    `none` select no epoch.
+
+    Raises:
+        ConfigError: The explicit list is empty or contains an epoch beyond the end of the run.
+    """
+    if training.checkpoint_policy == "interval":
+        interval = training.checkpoint_every_epochs or 1
+        return tuple(sorted({*range(interval, num_epochs + 1, interval), num_epochs}))
+    if training.checkpoint_policy == "explicit":
+        epochs = tuple(sorted(set(training.checkpoint_epochs or ())))
+        if not epochs or epochs[-1] > num_epochs:
+            raise ConfigError(
+                f"training.checkpoint_epochs={list(epochs)}: expected at least one epoch, and none beyond the run's "
+                f"last epoch ({num_epochs})."
+            )
+        return epochs
+    return ()

@@ -36,8 +36,8 @@ from contextlib import suppress
 import torch._dynamo, torch._inductor.config
 import llama_c4.storage.checkpoint.huggingface, llama_c4.storage.checkpoint.rebuild_weights
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
-import llama_c4.run.preparation, llama_c4.api.training, llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
-from llama_c4.storage.checkpoint.async_writer import AsyncWriter
+import llama_c4.run.preparation, llama_c4.api, llama_c4.launch.sweeps.in_process, llama_c4.run.train
+from llama_c4.storage.checkpoint.store import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config

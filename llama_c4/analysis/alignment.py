@@ -29,11 +29,10 @@ import torch
 from torch import Tensor
 
 from llama_c4.analysis.epoch_data import Epoch
-from llama_c4.analysis.measurement import PartProgress, StudyResult
-from llama_c4.analysis.partial_results import Part
+from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.estimators.quadratic_forms import summarize
+from llama_c4.dynamics.estimators.spectrum import summarize
 from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import Hessian

@@ -20,8 +20,7 @@ from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, data_seed, num_data_shards
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.loader import BlockStream, build_stream
-from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.loading.loader import BlockStream, build_stream, open_group_stream
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_group_tokens
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.training_plan import TrainingPlan

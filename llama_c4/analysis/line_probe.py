@@ -12,8 +12,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from llama_c4.analysis.measurement import PartProgress, StudyResult
-from llama_c4.analysis.partial_results import Part
+from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
 from llama_c4.dynamics.estimators.line_probe import probe_line
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.context import build_parameter_blocks

@@ -22,9 +22,9 @@ from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.studies.results.run_summary import read_run
-from llama_c4.trainer.evaluation.validator import Validator
+from llama_c4.trainer.evaluation.validation import Validator
 from llama_c4.trainer.micro_batch_records import read_micro_batches
-from llama_c4.trainer.model_state import seed_micro_batch
+from llama_c4.trainer.optimizer_step import seed_micro_batch
 from llama_c4.trainer.reproducibility import MAX_DRIFT, select_evenly_spaced
 
 LossComparison = tuple[str, float, float]

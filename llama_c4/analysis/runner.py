@@ -17,13 +17,12 @@ import torch
 
 from llama_c4.analysis.alignment import AlignmentStudy
 from llama_c4.analysis.checkpoints import AnalyzedWeights, find_checkpoints, select_weights
-from llama_c4.analysis.curvature import CurvatureStudy
+from llama_c4.analysis.curvature import CurvatureStudy, Threshold, build_threshold
 from llama_c4.analysis.epoch_data import open_epoch
 from llama_c4.analysis.line_probe import LineStudy
 from llama_c4.analysis.measurement import Study, run_study
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
-from llama_c4.analysis.stability_threshold import Threshold, build_threshold
 from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
@@ -31,8 +30,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import ProbeSet
-from llama_c4.dynamics.probe_files import load_probe_set
-from llama_c4.dynamics.probe_sets import spread_set
+from llama_c4.dynamics.probe_sets import load_probe_set, spread_set
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel

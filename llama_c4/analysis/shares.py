@@ -12,8 +12,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.analysis.measurement import merge_parts, run_part
-from llama_c4.analysis.partial_results import make_result_folder
+from llama_c4.analysis.measurement import make_result_folder, merge_parts, run_part
 from llama_c4.analysis.runner import Analysis, format_result, open_analysis, select_checkpoints
 from llama_c4.analysis.settings import ANALYSIS_GROUP, AnalysisConfig, UpdateSelection
 from llama_c4.config.errors import TrainingError

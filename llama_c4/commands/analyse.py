@@ -21,7 +21,7 @@ from llama_c4.commands.command import (
     resolve_checkpoint,
     split_paths_and_overrides,
 )
-from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.process_state import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
@@ -99,7 +99,7 @@ def _run_as_jobs(
     """
     with fast_torch_import():
         from llama_c4.analysis.shares import shares
-        from llama_c4.launch.clusters import load_cluster
+        from llama_c4.launch.stages import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES
 

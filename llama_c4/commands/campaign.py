@@ -9,7 +9,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from llama_c4.commands.command import ON_HELP, RATE_HELP, Command, add_config_dir
-from llama_c4.launch.clusters import CLUSTERS
+from llama_c4.launch.stages import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:

@@ -31,7 +31,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     from llama_c4.runtime.atomic_io import format_strict_json
-    from llama_c4.studies.method_descriptions import drop_redundant_columns
+    from llama_c4.studies.descriptions import drop_redundant_columns
     from llama_c4.studies.question import write_question
     from llama_c4.studies.report.study_summary import build_table, card_to_json, read_studies, render_markdown
     from llama_c4.studies.table_formats import print_table

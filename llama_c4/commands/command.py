@@ -2,19 +2,25 @@
 
 Every invocation of `llama-c4`, including `--help` and shell completion, imports all command modules. They therefore
 defer slow imports until a command runs.
+
+Turn expected errors and interrupts into a message and an exit code.
 """
 
 from __future__ import annotations
 
 import math
+import os
+import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from llama_c4.config.composition.search_path import CONFIG_DIR
-from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.launch.clusters import CLUSTERS
+from llama_c4.config.conf_files import CONFIG_DIR
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
+from llama_c4.launch.stages import CLUSTERS
+from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
 if TYPE_CHECKING:
     from llama_c4.launch.settings.schema import LaunchConfig
@@ -244,3 +250,27 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
         return path  # another program wrote this config.yaml; the worker is checked when the weights are loaded
     workers.check_worker(load_config(run_dir).topology, worker, source=path)
     return path
+
+
+def run_with_error_handling(command: Callable[..., int], *arguments: Any) -> int:
+    """Run a command and return its exit code. Expected errors print a message; only bugs show a traceback."""
+    try:
+        exit_code = command(*arguments)
+        sys.stdout.flush()
+        return exit_code
+    except (UserError, TrainingError) as error:
+        print(error, file=sys.stderr)
+        return error.exit_code
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
+    except BrokenPipeError:
+        # The pipe was closed. Redirect stdout so that the interpreter's flush at exit does not fail again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 1
+    except OSError as error:
+        if error.errno not in UNWRITABLE_ERRNOS:
+            raise
+        print(describe_disk_error(error), file=sys.stderr)
+        return 1
+    except SystemExit as exit_request:
+        return exit_request.code if isinstance(exit_request.code, int) else 0 if exit_request.code is None else 1

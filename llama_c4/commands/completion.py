@@ -8,7 +8,7 @@ from argparse import ArgumentParser, Namespace
 import argcomplete
 
 from llama_c4.commands.command import Command
-from llama_c4.config.composition.search_path import join_config_dir_args
+from llama_c4.config.conf_files import join_config_dir_args
 from llama_c4.config.overrides.completion import complete_override
 
 

@@ -25,7 +25,7 @@ from llama_c4.commands.command import (
 from llama_c4.commands.evaluate_tasks import add_task_arguments, read_task_options, run_tasks
 from llama_c4.config.errors import DivergedError
 from llama_c4.log import get_logger
-from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.process_state import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.config.schema import RunConfig
@@ -33,8 +33,7 @@ if TYPE_CHECKING:
     from llama_c4.launch.settings.schema import LaunchConfig
     from llama_c4.run.loading.inference import LoadedRun
     from llama_c4.storage.checkpoint.weights import StoredWeights
-    from llama_c4.trainer.evaluation.validation import ValidationResult
-    from llama_c4.trainer.evaluation.validator import Validator
+    from llama_c4.trainer.evaluation.validation import ValidationResult, Validator
 
 logger = get_logger(__name__)
 
@@ -82,7 +81,7 @@ def run(args: Namespace) -> int:
 
 def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, launch: LaunchConfig) -> int:
     with fast_torch_import():
-        from llama_c4.launch.clusters import load_cluster
+        from llama_c4.launch.stages import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
@@ -110,7 +109,7 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
 def _build_validator(
     run: LoadedRun, cache: TokenCache, stop_requested: Callable[[], bool] = lambda: False
 ) -> Validator:
-    from llama_c4.trainer.evaluation.validator import Validator
+    from llama_c4.trainer.evaluation.validation import Validator
 
     return Validator(
         cache,
@@ -141,7 +140,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         from llama_c4.runtime.atomic_io import append_json_line, make_folder
         from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
         from llama_c4.storage.metrics.records import to_strict
-        from llama_c4.studies.results.other_caches import get_results_folder
+        from llama_c4.studies.results.evaluations import get_results_folder
         from llama_c4.trainer.evaluation.probe import ValidationScope, summarize_validation, validate_workers
 
     cache_overrides, run_overrides = split_cache_overrides(overrides)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, resolve_run_path
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 from llama_c4.log import get_logger
-from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.process_state import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.analysis.tasks.suite import TaskSuite
@@ -141,7 +141,7 @@ def run_tasks(
 ) -> int:
     """Evaluate each checkpoint in this process, or in the jobs of a launcher."""
     with fast_torch_import():
-        from llama_c4.launch.clusters import load_cluster
+        from llama_c4.launch.stages import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
         from llama_c4.run.loading.stored_model import hash_model_code
@@ -220,9 +220,9 @@ def _evaluate(
     """Score the loaded weights, store the results, and return the text to print."""
     from llama_c4.analysis.tasks.harness_model import HarnessModel
     from llama_c4.storage.checkpoint.paths import find_run_folder
-    from llama_c4.studies.results.task_results import TASKS_FOLDER, write_result
+    from llama_c4.studies.results.evaluations import TASKS_FOLDER, write_result
     from llama_c4.studies.table_formats import render_table
-    from llama_c4.studies.task_tables import build_score_table
+    from llama_c4.studies.task_comparison import build_score_table
 
     keys, evaluation = {override.lstrip("+").partition("=")[0] for override in overrides}, run.config.evaluation
     batch_size = evaluation.batch_size if "evaluation.batch_size" in keys else options.batch_size
@@ -260,8 +260,8 @@ def _can_write(folder: Path) -> bool:
 
 def _update_wandb(run_dir: Path) -> None:
     """Add the run's task results to its W&B run, if it has one. A failure is only a warning."""
-    from llama_c4.storage.metrics.wandb.summary import update_summary
-    from llama_c4.studies.task_tables import build_wandb_summary
+    from llama_c4.storage.metrics.wandb.sink import update_summary
+    from llama_c4.studies.task_comparison import build_wandb_summary
 
     try:
         update_summary(run_dir, build_wandb_summary(run_dir))

@@ -20,7 +20,7 @@ from llama_c4.config.architecture import get_document_token, require_llama
 from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.log import get_logger
-from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.process_state import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.config.pretrained.source import PretrainedModel
@@ -74,10 +74,10 @@ def run(args: Namespace) -> int:
         flag = "--tokenizer" if args.tokenizer else "--no-tokenizer"
         raise ConfigError(f"{flag}: --as dataset includes a run's tokenizer automatically. Remove the option.")
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
-        from llama_c4.run.published.export_study import export_study_dataset
+        from llama_c4.run.published.export import export_study_dataset
 
         return export_study_dataset(args.path, args.to)
-    from llama_c4.run.published.export_run import export_run_dataset
+    from llama_c4.run.published.export import export_run_dataset
     from llama_c4.run.published.import_run import resolve_published_run
 
     return export_run_dataset(resolve_published_run(args.path, at="all"), args.to)
@@ -107,8 +107,8 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record, serialize_tokenizer
         from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions, has_only_weights
         from llama_c4.runtime.user_code.record import read_code_files
-        from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
         from llama_c4.storage.checkpoint.huggingface import export_hugging_face, export_safetensors
+        from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE
         from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, find_run_folder
         from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.storage.checkpoint.weights import load_weights
@@ -215,7 +215,7 @@ def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bo
 
 def _read_foreign_files(pretrained: PretrainedModel, model: LlamaConfig, *, tokenizer: bool | None) -> dict[str, bytes]:
     """Read the configuration and tokenizer files of a model that llama_c4 did not train, for an unchanged copy."""
-    from llama_c4.storage.checkpoint.conventions import TOKENIZER_FILES
+    from llama_c4.storage.checkpoint.json_records import TOKENIZER_FILES
 
     if tokenizer:
         pretrained.find_tokenizer_file()

@@ -23,7 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.launch.job_status import cancel_jobs, show_all, show_jobs
+    from llama_c4.launch.monitor import cancel_jobs, show_all, show_jobs
 
     if args.folder is None:
         if args.cancel:

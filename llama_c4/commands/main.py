@@ -32,8 +32,7 @@ from llama_c4.commands import (
     trial,
     wandb,
 )
-from llama_c4.commands.command import Command, format_config_dirs, suggest_override
-from llama_c4.commands.error_handling import run_with_error_handling
+from llama_c4.commands.command import Command, format_config_dirs, run_with_error_handling, suggest_override
 from llama_c4.config.overrides.aliases import translate_flags
 
 COMMAND_GROUPS: dict[str, list[Command]] = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import ON_HELP, OVERRIDES_HELP, RATE_HELP, Command, add_config_dir, add_overrides
-from llama_c4.launch.clusters import CLUSTERS
+from llama_c4.launch.stages import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:

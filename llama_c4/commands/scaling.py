@@ -69,11 +69,10 @@ def run(args: Namespace) -> int:
 def _print_predictions(
     args: Namespace, source: Path, observations: Sequence[Observation], runs: Sequence[RunSummary]
 ) -> None:
-    from llama_c4.launch.campaign.targets import parse_targets
+    from llama_c4.launch.campaign.forecast import parse_targets
     from llama_c4.runtime.atomic_io import format_strict_json
-    from llama_c4.studies.scaling.output import CAVEAT, format_scores, score_to_json
     from llama_c4.studies.scaling.prediction import predict_all, score
-    from llama_c4.studies.scaling.records import has_started, write_record
+    from llama_c4.studies.scaling.records import CAVEAT, format_scores, has_started, score_to_json, write_record
 
     targets = parse_targets(args.predict, observations)
     predictions = predict_all(observations, targets, noise=args.noise)
@@ -94,7 +93,7 @@ def _print_predictions(
 
 def _print_scores(args: Namespace, paths: Sequence[Path], observations: Sequence[Observation]) -> None:
     from llama_c4.runtime.atomic_io import format_strict_json
-    from llama_c4.studies.scaling import output
+    from llama_c4.studies.scaling import records as output
     from llama_c4.studies.scaling.prediction import back_test, predict
     from llama_c4.studies.scaling.records import read_records
 

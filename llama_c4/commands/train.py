@@ -15,10 +15,10 @@ from llama_c4.commands.command import (
     add_overrides,
     format_config_dirs,
     resolve_run_path,
+    run_with_error_handling,
     suggest_override,
 )
 from llama_c4.commands.completion import print_completions
-from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
 from llama_c4.log import get_logger
@@ -86,7 +86,7 @@ def run(args: Namespace) -> int:
     if args.cfg or args.info or args.package or args.resolve:
         _print_config_or_info(args)
         return 0
-    from llama_c4.api.training import resume_run, train_single_run, train_sweep
+    from llama_c4.api import resume_run, train_single_run, train_sweep
 
     if args.resume is not None:
         if args.multirun:

@@ -24,10 +24,10 @@ def add_sync_arguments(parser: ArgumentParser) -> None:
 
 
 def run_sync(args: Namespace) -> int:
-    from llama_c4.storage.metrics.wandb.environment import read_mode
+    from llama_c4.storage.metrics.wandb.run_identity import read_mode
     from llama_c4.storage.metrics.wandb.sink import rebuild_wandb
     from llama_c4.studies.recipes import build_study_records
-    from llama_c4.studies.task_tables import build_wandb_summary
+    from llama_c4.studies.task_comparison import build_wandb_summary
 
     errors: list[str] = []
     runs = _find_runs(args.rest)
@@ -68,8 +68,7 @@ def add_workspace_arguments(parser: ArgumentParser) -> None:
 
 
 def run_workspace(args: Namespace) -> int:
-    from llama_c4.storage.metrics.wandb.environment import read_variable
-    from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run
+    from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run, read_variable
 
     project_path = args.project or read_variable("project") or DEFAULT_PROJECT
     entity, project = project_path.split("/", 1) if "/" in project_path else (read_variable("entity"), project_path)

@@ -26,11 +26,10 @@ from llama_c4.config.composition.full_batch_controls import apply_control, drop_
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, merge_defaults, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.composition.source_defaults import Inherited, apply_source_defaults, list_chosen_settings
 from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults, list_chosen_keys
 from llama_c4.config.composition.user_variables import check_extra_nodes
-from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices, split_config_dirs
 from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError

@@ -1,9 +1,13 @@
-"""Plan a sweep before any job runs: compose and validate every job, and give each a separate run folder."""
+"""Plan a sweep before any job runs: compose and validate every job, and give each a separate run folder.
+
+The size limit of sweeps and campaign stages, checked before any job is composed.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import os
 import re
 from collections.abc import Callable, Sequence
 from fractions import Fraction
@@ -17,7 +21,7 @@ from hydra.errors import HydraException
 from llama_c4.config.compose import compose_config, get_selected_choices, prepend_sweep_axes
 from llama_c4.config.composition.hydra_compose import freeze_timestamps
 from llama_c4.config.composition.hydra_files import initialize_hydra
-from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
@@ -33,7 +37,6 @@ from llama_c4.config.legacy_presets import (
 from llama_c4.config.overrides.parser import Override, read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import MAX_NAME_BYTES
-from llama_c4.config.validation.sweep_limit import check_sweep_size
 
 
 @dataclasses.dataclass(frozen=True)
@@ -263,3 +266,19 @@ def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:
     varying_keys.sort(key=lambda key: (not key.endswith(".name"), key))
     keys = [axis if "." in axis else next((k for k in varying_keys if k.startswith(f"{axis}.")), None) for axis in axes]
     return [key for key in keys if key is not None]
+
+
+MAX_JOBS_ENV_VAR = "LLAMA_C4_MAX_JOBS"
+DEFAULT_MAX_JOBS = 10_000
+
+
+def check_sweep_size(num_jobs: int, source: str) -> None:
+    """Raise ConfigError if `source`, such as a sweep's axes, expands to more jobs than the limit."""
+    limit = os.environ.get(MAX_JOBS_ENV_VAR) or str(DEFAULT_MAX_JOBS)
+    if not limit.isdecimal() or int(limit) < 1:
+        raise ConfigError(f"{MAX_JOBS_ENV_VAR}={limit}: expected a positive integer (default: {DEFAULT_MAX_JOBS}).")
+    if num_jobs > int(limit):
+        raise ConfigError(
+            f"{source}: {num_jobs:,} jobs exceed the limit of {int(limit):,}. Use fewer values, or set the environment "
+            f"variable {MAX_JOBS_ENV_VAR}={num_jobs}."
+        )

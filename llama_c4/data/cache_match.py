@@ -32,9 +32,8 @@ from llama_c4.config.schema import (
     TextConfig,
     TokenFilesConfig,
 )
-from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, TokenSplit
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, TokenSplit, is_legacy, read_provenance
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
-from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.sources.build import (
     OPTIONAL_SETTINGS,
     build_markov_settings,
@@ -48,10 +47,10 @@ from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import SourceFile
 from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.sources.text_files import translate_read_errors
-from llama_c4.data.tokenization.same_ids import find_id_difference
 from llama_c4.data.tokenization.tokenizer import (
     Tokenizer,
     compute_file_fingerprint,
+    find_id_difference,
     load_cached_tokenizer,
     read_tokenizer,
 )

@@ -1,18 +1,24 @@
-"""Report what each split of a cache contains and what was dropped, and warn if the split looks wrong."""
+"""Report what each split of a cache contains and what was dropped, and warn if the split looks wrong.
+
+Count validation documents that also occur, token for token, in the training split.
+"""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
 
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import DataConfig, FilesConfig, MarkovConfig
-from llama_c4.data.cache import TokenCache
-from llama_c4.data.provenance import is_legacy, read_provenance
+from llama_c4.data.cache import UINT16, TokenCache, TokenDtype, is_legacy, read_provenance
+from llama_c4.data.sources.dataset_folder import AMBIGUOUS_NAME, infer_split
 from llama_c4.data.sources.json_rows import describe_skipped_rows
-from llama_c4.data.sources.split_names import AMBIGUOUS_NAME, infer_split
 from llama_c4.data.sources.text_files import has_row_suffix, strip_compression_suffix
-from llama_c4.data.split_overlap import Overlap, measure_overlap
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 
 _MAX_LISTED_FILES = 6
@@ -137,3 +143,74 @@ def _find_ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator
 def _format_files(names: Sequence[str]) -> str:
     listed = names if len(names) <= _MAX_LISTED_FILES else [*names[: _MAX_LISTED_FILES - 1], "…", names[-1]]
     return f"{format_count(len(names), 'file')} ({', '.join(listed)})"
+
+
+_CHUNK_BYTES = 1 << 18
+
+
+@dataclass(frozen=True)
+class Overlap:
+    """The overlap between the training and validation splits. Empty documents are not counted.
+
+    Attributes:
+        train: Number of training documents.
+        validation: Number of validation documents.
+        duplicates: Number of validation documents that are also training documents.
+        share: Fraction of the validation tokens that are in these duplicates. Counting tokens rather than documents
+            keeps short repeated headings from dominating.
+    """
+
+    train: int
+    validation: int
+    duplicates: int
+    share: float
+
+    def describe(self) -> str:
+        """Format the counts for a message."""
+        return (
+            f"{self.duplicates:,} of {self.validation:,} validation documents also occur in the training split "
+            f"({self.share:.1%} of the validation tokens)"
+        )
+
+
+def measure_overlap(
+    train: Iterable[Path], validation: Iterable[Path], separator: int | None, dtype: TokenDtype = UINT16
+) -> Overlap:
+    """Compare the shards of two splits in one pass; memory grows only with the number of validation documents.
+
+    Args:
+        train: The token files of the training split.
+        validation: The token files of the validation split.
+        separator: Id of the token between documents; None treats each split as one document.
+        dtype: The type of the tokens in the files.
+    """
+    unmatched_documents = Counter(_hash_documents(validation, separator, dtype))
+    num_validation, num_tokens = (
+        unmatched_documents.total(),
+        sum(length * count for (length, _), count in unmatched_documents.items()),
+    )
+    num_train = duplicate_tokens = 0
+    for length, digest in _hash_documents(train, separator, dtype):
+        num_train += 1
+        duplicate_tokens += length * unmatched_documents.pop((length, digest), 0)
+    return Overlap(
+        num_train, num_validation, num_validation - unmatched_documents.total(), duplicate_tokens / max(num_tokens, 1)
+    )
+
+
+def _hash_documents(shards: Iterable[Path], separator: int | None, dtype: TokenDtype) -> Iterator[tuple[int, bytes]]:
+    """Yield the token count and hash of each non-empty document."""
+    length, digest = 0, hashlib.sha256()
+    for shard in shards:
+        with shard.open("rb") as file:
+            while chunk := file.read(_CHUNK_BYTES):
+                tokens, start = np.frombuffer(chunk, dtype.newbyteorder("<")), 0
+                for end in [] if separator is None else np.flatnonzero(tokens == separator).tolist():
+                    digest.update(tokens[start:end].data)
+                    if length + end > start:
+                        yield length + end - start, digest.digest()
+                    length, digest, start = 0, hashlib.sha256(), end + 1
+                digest.update(tokens[start:].data)
+                length += len(tokens) - start
+    if length:
+        yield length, digest.digest()

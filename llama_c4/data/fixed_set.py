@@ -17,7 +17,7 @@ import torch
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.digest import compute_stream_digest
+from llama_c4.data.loading.block_stream import compute_stream_digest
 from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 
 _IDENTITY_LABELS = {

@@ -26,8 +26,8 @@ from llama_c4.config.schema import TokenFilesConfig
 from llama_c4.data.cache import TokenDtype, Tokens
 from llama_c4.data.fixed_set_files import TOKENS_FILE
 from llama_c4.data.preparation.sequence_packing import pack
+from llama_c4.data.sources.dataset_folder import FileSelection, compute_relative_names, infer_split, select_by_name
 from llama_c4.data.sources.documents import SourceFile
-from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, infer_split, select_by_name
 from llama_c4.data.sources.text_files import find_files, translate_read_errors
 
 MAGIC, VERSION = 20240520, 1

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from llama_c4.config.schema import HessianForm
-from llama_c4.dynamics.finite_differences import FiniteDifferences
-from llama_c4.dynamics.hvp import DoubleBackward
+from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
 from llama_c4.dynamics.twice_differentiable import native_recurrent_layers, twice_differentiable
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.torch_modes import full_precision

@@ -1,9 +1,24 @@
-"""Build probe sets (fixed batches for loss and curvature measurements) from a run's training data."""
+"""Build probe sets (fixed batches for loss and curvature measurements) from a run's training data.
+
+Save and load probe sets: fixed batches on which loss and curvature are measured.
+
+Saving them lets different runs be measured on the same tokens. A safetensors file stores each batch as int32 tensors
+`tokens.0`, `targets.0`, `tokens.1`, …, with -100 for ignored targets. Its metadata holds the set's name and SHA-256
+digest as JSON. Each recorded measurement names the digest of the set that it used.
+"""
 
 from __future__ import annotations
 
-import torch
+import json
+from pathlib import Path
+from typing import BinaryIO
 
+import safetensors.torch
+import torch
+from safetensors import SafetensorError, safe_open
+
+from llama_c4.config.errors import DataError
+from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.cache import TokenSplit
 from llama_c4.data.loading.indexed_blocks import read_blocks, select_evenly_spaced_blocks
 from llama_c4.dynamics.objective import ProbeSet
@@ -37,3 +52,51 @@ def spread_set(
         for first in range(0, num_selected, batch_size)
     )
     return ProbeSet(f"{split.name}-{num_selected}-of-{num_blocks}x{context_length}", tuple(batches))
+
+
+METADATA_KEY, PROBE_SET_FORMAT = "probe_set", "llama-c4 probe set 2"
+
+
+def save_probe_set(file: BinaryIO, probe_set: ProbeSet) -> None:
+    """Write a probe set to an open file."""
+    tensors = {}
+    for index, batch in enumerate(probe_set.batches):
+        tensors[f"tokens.{index}"] = batch.tokens.to("cpu", torch.int32).contiguous()
+        tensors[f"targets.{index}"] = batch.targets.to("cpu", torch.int32).contiguous()
+    # Use a single metadata key: safetensors writes keys in arbitrary order, and equal sets must give identical files.
+    header = json.dumps({"format": PROBE_SET_FORMAT, "name": probe_set.name, "digest": probe_set.digest})
+    file.write(safetensors.torch.save(tensors, metadata={METADATA_KEY: header}))
+
+
+def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSet:
+    """Load a probe set and verify its digest.
+
+    Raises:
+        DataError: The file is missing, is not a probe set, or is corrupt.
+    """
+    try:
+        with safe_open(path, framework="pt") as file:
+            metadata = json.loads((file.metadata() or {}).get(METADATA_KEY, "{}"))
+            if metadata.get("format") != PROBE_SET_FORMAT:
+                raise DataError(
+                    f"{path} is not a probe set file (expected format: {PROBE_SET_FORMAT}). A run that records "
+                    "dynamics saves its probe set as dynamics/probe_set_*.safetensors in its run folder."
+                )
+            pairs = [
+                [file.get_tensor(f"{kind}.{index}").long() for kind in ("tokens", "targets")]
+                for index in range(len(file.keys()) // 2)
+            ]
+    except FileNotFoundError as error:
+        raise DataError(f"{path}: probe set not found.") from error
+    except (SafetensorError, OSError, json.JSONDecodeError) as error:
+        raise DataError(f"{path} cannot be read as a probe set ({error}).") from error
+    batches = tuple(
+        Batch(tokens.to(device), targets.to(device), int((targets != IGNORE_INDEX).sum())) for tokens, targets in pairs
+    )
+    try:
+        probe_set = ProbeSet(metadata["name"], batches)
+    except (KeyError, ValueError) as error:
+        raise DataError(f"{path}: probe set is corrupt ({error}).") from error
+    if probe_set.digest != metadata.get("digest"):
+        raise DataError(f"{path}: probe set is corrupt (its tokens do not match the saved digest). Recreate it.")
+    return probe_set

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from llama_c4.launch.allocation import check_gpu_requests, list_visible_gpus
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses
 from llama_c4.launch.job import begin, run_job_function
-from llama_c4.launch.local_gpus import check_gpu_requests, list_visible_gpus
 from llama_c4.launch.paths import SlotPaths
 from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
 from llama_c4.log import get_logger

@@ -32,8 +32,8 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome
+from llama_c4.runtime.process_state import fast_torch_import, preload_dynamo
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
-from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
 
 logger = get_logger(__name__)
 

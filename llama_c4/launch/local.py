@@ -20,16 +20,22 @@ from contextlib import suppress
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.allocation import build_job_environment, find_temporary_cache_variables, limit_threads
+from llama_c4.launch.allocation import (
+    build_gpu_environment,
+    build_job_environment,
+    check_gpu_requests,
+    find_temporary_cache_variables,
+    limit_threads,
+    list_visible_gpus,
+)
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, set_final_state
 from llama_c4.launch.job_order import JobRef, find_last_stage, read_predecessors
-from llama_c4.launch.local_gpus import build_gpu_environment, check_gpu_requests, list_visible_gpus
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_stages, read_manifest
 from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import SlotPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
 from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock, is_locked
-from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.cgroup import count_usable_cores
 
 POLL_SECONDS = 0.2
 CANCEL_SECONDS = 60.0

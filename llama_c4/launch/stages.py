@@ -8,15 +8,19 @@ slot, and reads everything else from the folder, so it can be restarted at any t
     FOLDER/stages/NAME/slots/007.json    the status of job 7, written by the job
     FOLDER/stages/NAME/logs/007.log      its stdout and stderr, across all attempts
     FOLDER/jobs/                         submitit's files, without subfolders
+
+Registry of the launchers that have a job queue. Each is imported on demand to keep startup fast.
 """
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.runtime.outcome import JobOutcome, JobState
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
@@ -138,3 +142,24 @@ def is_ready(stage: Stage, statuses: Sequence[SlotStatus]) -> bool:
     """Check whether a stage's dependencies are satisfied."""
     dependencies = [s for s in statuses if s.stage in stage.after]
     return all(s.state in (TERMINAL_STATES if stage.condition == "ended" else SUCCESSFUL_STATES) for s in dependencies)
+
+
+CLUSTERS = {
+    "slurm": "llama_c4.launch.slurm.cluster:SlurmCluster",
+    "local": "llama_c4.launch.local:LocalCluster",
+    "debug": "llama_c4.launch.debug:DebugCluster",
+}
+"""Launcher name → `module:class`."""
+
+
+def load_cluster(name: str) -> Cluster:
+    """Import and instantiate the launcher called `name`.
+
+    Raises:
+        ConfigError: The name is unknown.
+    """
+    if name not in CLUSTERS:
+        raise ConfigError(f"{name}: unknown launcher. Choose one of {', '.join(CLUSTERS)}.")
+    module, cls = CLUSTERS[name].split(":")
+    cluster: Cluster = getattr(importlib.import_module(module), cls)()
+    return cluster

@@ -21,19 +21,18 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
-from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.job import import_function
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
 from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
-from llama_c4.launch.stages import Stage
+from llama_c4.launch.stages import Stage, load_cluster
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobState, report_outcomes, run_job
+from llama_c4.runtime.process_state import fast_torch_import
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
-from llama_c4.runtime.torch_import import fast_torch_import
 
 logger = get_logger(__name__)
 

@@ -18,9 +18,8 @@ from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_job_errors
 from llama_c4.config.world import read_rank_info
-from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.settings.world_size import set_world_size
-from llama_c4.launch.stages import Stage
+from llama_c4.launch.stages import Stage, load_cluster
 from llama_c4.launch.sweeps.cost_forecast import (
     BenchmarkLookup,
     Forecast,

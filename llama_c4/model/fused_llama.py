@@ -25,9 +25,9 @@ from llama_c4.model import llama
 from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND, Backend
 from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_function, is_original_method
 from llama_c4.model.llama import Attention, Block, Llama, RMSNorm, RotaryTable, SwiGLU
-from llama_c4.model.ops.attention_masks import Mask
+from llama_c4.model.ops.attention import Mask
+from llama_c4.model.ops.fused import apply_interleaved_rope, interleave_halves
 from llama_c4.model.ops.linear import is_plain_weight, linear
-from llama_c4.model.rope import apply_interleaved_rope, interleave_halves
 from llama_c4.model.worker_axis import WORKER_CLASSES
 from llama_c4.runtime.torch_internals import SkipIfMissing
 

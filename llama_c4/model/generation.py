@@ -19,8 +19,7 @@ from llama_c4.config.errors import DivergedError
 from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block, get_blocks
 from llama_c4.model.language_model import LanguageModel, LinearHeadModel
 from llama_c4.model.llama import Llama
-from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN
-from llama_c4.model.ops.attention_masks import build_layer_masks
+from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN, build_layer_masks
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import make_generator

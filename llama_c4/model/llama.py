@@ -26,8 +26,14 @@ from torch import Tensor, nn
 from llama_c4.config.architecture import check_attention_settings, get_head_size, get_num_kv_heads
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
 from llama_c4.model.language_model import LinearHeadModel
-from llama_c4.model.ops.attention import CausalAttention, build_attention, fused_attention
-from llama_c4.model.ops.attention_masks import Mask, build_layer_masks, is_plain_causal
+from llama_c4.model.ops.attention import (
+    CausalAttention,
+    Mask,
+    build_attention,
+    build_layer_masks,
+    fused_attention,
+    is_plain_causal,
+)
 from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.runtime.seeding import make_generator
 

@@ -42,8 +42,7 @@ from llama_c4.config.workers import (
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache, compare_cache
 from llama_c4.data.loading.loader import BlockStream, build_stream
-from llama_c4.data.loading.rank_stream import RankStream
-from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
+from llama_c4.data.loading.sharding import RankStream, SeparateStreams, SharedStream, SplitStream
 from llama_c4.model.arena import Arena
 from llama_c4.model.custom import build_custom_model
 from llama_c4.model.language_model import LanguageModel
@@ -58,18 +57,18 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.environment_record import describe_hardware
-from llama_c4.runtime.hardware.mkl import restore_kernels
+from llama_c4.runtime.hardware.cpu_tuning import restore_kernels
 from llama_c4.storage.checkpoint.paths import ENVIRONMENT_FILE, find_run_folder
 from llama_c4.trainer.cuda_graphs import GraphedFullBatchEngine, GraphedPackedEngine, GraphedSyncEngine
-from llama_c4.trainer.decentralized.adaptive_consensus import AdaptiveConsensus
 from llama_c4.trainer.decentralized.graphs import build_topology
+from llama_c4.trainer.decentralized.mixing import AdaptiveConsensus
 from llama_c4.trainer.decentralized.outer_step import MixingSchedule
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
 from llama_c4.trainer.evaluation.probe import ValidationScope
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
-from llama_c4.trainer.model_state import broadcast_custom_model
+from llama_c4.trainer.optimizer_step import broadcast_custom_model
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import TrainingPlan, Update
 

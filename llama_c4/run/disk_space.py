@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_memory
 from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import get_token_dtype
@@ -18,8 +19,7 @@ from llama_c4.run.estimate import build_run_plan, estimate_outer_state_bytes
 from llama_c4.run.state import RunState
 from llama_c4.run.trunk_rules import keeps_trunk
 from llama_c4.runtime.distributed.torchrun_env import warn_once
-from llama_c4.storage.checkpoint.epoch_policy import select_checkpoint_epochs
-from llama_c4.storage.metrics.formatting import format_memory
+from llama_c4.training_plan import select_checkpoint_epochs
 
 NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
 """Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""

@@ -29,7 +29,7 @@ from llama_c4.run.replica import Replica
 from llama_c4.run.samples import write_samples
 from llama_c4.run.shared_trunk import TrunkSharing
 from llama_c4.run.sources.start import Start
-from llama_c4.run.startup_summary import describe_run
+from llama_c4.run.startup import describe_run
 from llama_c4.run.storage import (
     build_checkpoint_header,
     build_checkpointing,
@@ -41,9 +41,8 @@ from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX
-from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
 from llama_c4.storage.checkpoint.format import read_checkpoint
-from llama_c4.storage.checkpoint.origin import get_source, write_origin
+from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, get_source, write_origin
 from llama_c4.storage.checkpoint.paths import LOG_FILE, list_checkpoints
 from llama_c4.storage.checkpoint.run_folder import RunFolder, Status
 from llama_c4.storage.checkpoint.store import CheckpointStore

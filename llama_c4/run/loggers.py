@@ -11,11 +11,12 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LoggingConfig, RunConfig
 from llama_c4.storage.checkpoint.run_folder import RunFolder
 from llama_c4.storage.metrics.sinks import ExternalSink
-from llama_c4.storage.metrics.wandb.environment import read_sweep_parameters, read_variable
 from llama_c4.storage.metrics.wandb.run_identity import (
     WandbRun,
     apply_settings,
     load_run,
+    read_sweep_parameters,
+    read_variable,
     resolve_mode,
     resolve_run,
     save_run,

@@ -25,7 +25,7 @@ from llama_c4.config.packed_runs import build_pack_config
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.workers import data_seed, require_scalar
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.data.loading.worker_streams import SeparateStreams
+from llama_c4.data.loading.sharding import SeparateStreams
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import build_packed_engine, build_training_stream

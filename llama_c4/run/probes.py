@@ -23,14 +23,14 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set import FixedSetStream
 from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.data.loading.rank_stream import RankStream
+from llama_c4.data.loading.sharding import RankStream
 from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, DistributedPasses, Passes
 from llama_c4.dynamics.probe_sets import spread_set
 from llama_c4.dynamics.recording.files import DynamicsFiles, has_dynamics_files
-from llama_c4.dynamics.recording.other_ranks import MicroBatchObserver
-from llama_c4.dynamics.recording.partial_result import ResumeState
+from llama_c4.dynamics.recording.micro_batches import MicroBatchObserver
+from llama_c4.dynamics.recording.progress import ResumeState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import (
@@ -45,15 +45,14 @@ from llama_c4.runtime.stop_signals import Stop
 from llama_c4.storage.metrics.throughput import TrainingClock
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Probe, Record, Recorder
-from llama_c4.trainer.evaluation.forward_consistency import ForwardPasses
 from llama_c4.trainer.evaluation.probe import (
     ConsensusProbe,
     ForwardConsistencyProbe,
+    ForwardPasses,
     SubsetProbe,
     TrainingSampleProbe,
 )
-from llama_c4.trainer.evaluation.validation import choose_subset
-from llama_c4.trainer.evaluation.validator import Validator
+from llama_c4.trainer.evaluation.validation import Validator, choose_subset
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.trainer.reproducibility import MicroBatchWriter

@@ -28,7 +28,7 @@ from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
 from llama_c4.storage.metrics.logger import RunLogger
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
-from llama_c4.trainer.decentralized.gathering_logger import gather_if_distributed
+from llama_c4.trainer.decentralized.packed_ranks import gather_if_distributed
 from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.trainer.evaluation.probe import run_final_validation
 from llama_c4.trainer.full_batch import FullBatchEngine

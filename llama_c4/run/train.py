@@ -17,8 +17,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
 from llama_c4.run.checks import check_config, check_run
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.data_parallel.coordination import share_engine
-from llama_c4.run.data_parallel.handshake import compare_data, compare_settings
+from llama_c4.run.data_parallel.coordination import compare_data, compare_settings, share_engine
 from llama_c4.run.data_parallel.spawn import receive_run, start_local_ranks
 from llama_c4.run.hydra.job import find_active_job, run_hydra_job, start_job
 from llama_c4.run.lifecycle import Run

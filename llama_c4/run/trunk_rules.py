@@ -33,8 +33,8 @@ from llama_c4.run.code_changes import get_digests, take_run_snapshots
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.code_version import compute_source_sha256
-from llama_c4.storage.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
+from llama_c4.training_plan import select_checkpoint_epochs
 
 TRUNK_INFO_FILE = "trunk.json"
 _FINAL_EVALUATION_KEYS = ("evaluation.full_at_end", "evaluation.samples")

@@ -20,9 +20,8 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, is_locked
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE
 from llama_c4.storage.checkpoint.run_folder import read_status
-from llama_c4.storage.metrics.scalars import read_history
-from llama_c4.storage.metrics.wandb.environment import read_variable
-from llama_c4.storage.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
+from llama_c4.storage.metrics.records import read_history
+from llama_c4.storage.metrics.wandb.run_identity import read_run, read_variable, resolve_mode, resolve_run
 from llama_c4.storage.metrics.wandb.sink import upload_records
 
 logger = get_logger(__name__)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any, BinaryIO
 
 from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.formatting import format_bytes
 
 TEMP_SUFFIX = ".partial"
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -276,15 +277,3 @@ def describe_disk_error(error: OSError) -> str:
     if error.errno in DISK_FULL_ERRNOS:
         return f"{prefix}cannot be written ({error.strerror}){_format_disk_full_hint(error)}"
     return f"{prefix}cannot be accessed ({error.strerror}); choose another path or change its permissions"
-
-
-def format_bytes(count: int) -> str:
-    """Format a byte count in human-readable binary units (KiB, MiB, …)."""
-    if count < 1024:
-        return f"{count} bytes"
-    value = float(count)
-    for unit in ("KiB", "MiB", "GiB"):
-        value /= 1024
-        if value < 1024:
-            return f"{value:.1f} {unit}"
-    return f"{value / 1024:.1f} TiB"

@@ -19,10 +19,9 @@ from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.compilation import can_compile
 from llama_c4.runtime.compile_cache import use_private_cache
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
-from llama_c4.runtime.hardware.allocator import configure_allocator
-from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.cgroup import count_usable_cores
+from llama_c4.runtime.hardware.cpu_tuning import Kernels, configure_allocator, configure_mkl
 from llama_c4.runtime.hardware.memory import read_peak_memory, reset_peak_memory
-from llama_c4.runtime.hardware.mkl import Kernels, configure_mkl
 from llama_c4.runtime.hardware.nvidia_driver import (
     can_open_gpu,
     describe_driver_error,

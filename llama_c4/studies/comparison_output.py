@@ -13,11 +13,9 @@ from statistics import fmean
 from typing import Any
 
 from llama_c4.config.fields import get_legacy_defaults, leaves
-from llama_c4.config.formatting import format_count
-from llama_c4.storage.metrics.formatting import align_columns, escape_control_characters
+from llama_c4.config.formatting import align_columns, escape_control_characters, format_count
 from llama_c4.studies.comparison import Comparison
-from llama_c4.studies.diagnostics import find_outliers, format_seed
-from llama_c4.studies.method_descriptions import (
+from llama_c4.studies.descriptions import (
     TEST_COLUMNS,
     advise_seeds,
     build_contrast_cells,
@@ -28,8 +26,9 @@ from llama_c4.studies.method_descriptions import (
     format_interval,
     format_test,
 )
+from llama_c4.studies.diagnostics import find_outliers, format_seed
 from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.stats.evaluation_variance import add_evaluation_noise
+from llama_c4.studies.stats.sampling_error import add_evaluation_noise
 from llama_c4.studies.stats.t_tests import Difference, pairing_gain
 from llama_c4.studies.table_formats import Cell, Number, Table, render_table
 

@@ -17,11 +17,10 @@ from pathlib import Path
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.fields import to_stored_key
-from llama_c4.config.formatting import format_count
+from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
-from llama_c4.storage.metrics.formatting import escape_control_characters
+from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.diagnostics import check_losses
-from llama_c4.studies.ranking import format_list
 from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command
 from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys, join_label, spell_key
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
@@ -32,9 +31,10 @@ from llama_c4.studies.stats.optimum_fit import (
     LossesByValue,
     OptimumFit,
     Scale,
+    Transfer,
     fit_optimum,
+    fit_transfer,
 )
-from llama_c4.studies.stats.optimum_transfer import Transfer, fit_transfer
 from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.study import Study

@@ -11,15 +11,13 @@ import math
 from statistics import fmean
 from typing import Any
 
-from llama_c4.config.formatting import format_count
-from llama_c4.storage.metrics import formatting
-from llama_c4.storage.metrics.formatting import align_columns
+from llama_c4.config import formatting
+from llama_c4.config.formatting import align_columns, format_count
 from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.method_descriptions import format_interval, format_test
+from llama_c4.studies.descriptions import format_interval, format_test
 from llama_c4.studies.optima import Optima, Optimum, suggest_next_sweep
 from llama_c4.studies.stats.multiple_comparisons import Contrast
-from llama_c4.studies.stats.optimum_fit import LACK_OF_FIT, Bounds
-from llama_c4.studies.stats.optimum_transfer import POWER_LAW_SD, Transfer
+from llama_c4.studies.stats.optimum_fit import LACK_OF_FIT, POWER_LAW_SD, Bounds, Transfer
 from llama_c4.studies.stats.seed_variance import SeedVariance
 from llama_c4.studies.table_formats import Cell, Number, Table
 

@@ -10,8 +10,7 @@ from typing import Any
 
 from llama_c4.log import get_logger
 from llama_c4.storage.metrics.records import Record
-from llama_c4.studies.results.corpus import group_by_corpus
-from llama_c4.studies.results.final_losses import list_pooling_warnings
+from llama_c4.studies.results.final_losses import group_by_corpus, list_pooling_warnings
 from llama_c4.studies.results.labels import find_differing_keys, spell_key
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import RankingEntry, Study

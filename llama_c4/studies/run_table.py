@@ -20,10 +20,9 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 
+from llama_c4.config import formatting
 from llama_c4.config.formatting import format_count
-from llama_c4.storage.metrics import formatting
-from llama_c4.studies.results.corpus import group_by_corpus
-from llama_c4.studies.results.final_losses import group_by_recipe, list_pooling_warnings
+from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe, list_pooling_warnings
 from llama_c4.studies.results.labels import GENERATED_SUFFIX, build_run_labels, strip_recipe_hash
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import Study

@@ -27,8 +27,8 @@ from llama_c4.studies.results.final_losses import (
 )
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.distributions import t_quantile
-from llama_c4.studies.stats.evaluation_variance import EvaluationNoise
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
+from llama_c4.studies.stats.sampling_error import EvaluationNoise
 from llama_c4.studies.stats.seed_variance import (
     NEAR_BEST_MARGIN,
     Losses,

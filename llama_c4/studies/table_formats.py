@@ -9,8 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from llama_c4.config.formatting import escape_markdown
-from llama_c4.storage.metrics.formatting import align_columns, escape_control_characters
+from llama_c4.config.formatting import align_columns, escape_control_characters, escape_markdown
 
 _LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}

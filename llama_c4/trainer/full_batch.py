@@ -29,12 +29,10 @@ from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 from llama_c4.runtime.torch_modes import preserve_buffers
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError
-from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
-from llama_c4.trainer.engine import StepOutcome
+from llama_c4.trainer.engine import StepOutcome, check_ranks_in_sync, check_tensors
 from llama_c4.trainer.gradient_accumulators import Accumulator, FixedPointSum
 from llama_c4.trainer.micro_batch_records import MicroBatchRecords
-from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
-from llama_c4.trainer.optimizer_step import SingleModelEngine, get_active_observer
+from llama_c4.trainer.optimizer_step import BufferBroadcast, SingleModelEngine, get_active_observer, seed_micro_batch
 from llama_c4.training_plan import Update
 
 

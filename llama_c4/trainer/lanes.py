@@ -13,9 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.trainer.checks import check_tensors
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import StepOutcome
+from llama_c4.trainer.engine import StepOutcome, check_tensors
 
 
 class Lane:

@@ -1,4 +1,7 @@
-"""Base class of the single-model engines: forward pass, gradient clipping, optimizer step and state dict."""
+"""Base class of the single-model engines: forward pass, gradient clipping, optimizer step and state dict.
+
+Random numbers and buffers of custom models during training. The built-in models use neither.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from torch import Tensor, nn
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
+from llama_c4.model.custom import CustomModel
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.evaluation_weights import EvaluationWeights
 from llama_c4.optim.group_lrs import set_lr
@@ -21,8 +25,9 @@ from llama_c4.optim.matrix_optimizer import shard_orthogonalization
 from llama_c4.optim.named_state import build_named_optimizer_state, is_built_in, load_optimizer_state
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
-from llama_c4.trainer.divergence import DivergenceCheck
-from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome, UpdateObserver
+from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.trainer.engine import AccumulatingEngine, DivergenceCheck, StepOutcome, UpdateObserver
 from llama_c4.training_plan import Update
 
 
@@ -206,3 +211,61 @@ class SingleModelEngine(AccumulatingEngine):
         self._evaluation_weights.has_stepped = "evaluation_model" in state or bool(state["optimizer"].get("parameters"))
         self.divergence_check.reset()
         self.clear()
+
+
+def seed_micro_batch(model: nn.Module, update: Update, index: int) -> AbstractContextManager[object]:
+    """Return the context for the forward and backward pass of a micro-batch.
+
+    Its random numbers, such as dropout masks, depend only on the run's seed, the update and the micro-batch's index
+    within the update. They are therefore the same after resuming, and on whichever rank gets the micro-batch.
+    """
+    if not isinstance(model, CustomModel):
+        return nullcontext()
+    return fork_global_generators(model.seed, "micro-batch", update.index, index, device=model.device)
+
+
+@torch.no_grad()
+def broadcast_custom_model(model: nn.Module, ranks: Ranks) -> None:
+    """Give all ranks the parameters and buffers of rank 0, as `DistributedDataParallel` does when it is constructed.
+
+    The seed does not control every initialization, such as one from `np.random.default_rng()`.
+    """
+    if ranks.size == 1 or not isinstance(model, CustomModel):
+        return
+    named_tensors = (*model.named_parameters(), *model.named_buffers())
+    tensors = {name: tensor.detach() for name, tensor in named_tensors if tensor.layout == torch.strided}
+    for name, source in ranks.broadcast_state(tensors).items():
+        # Equal tensors are skipped because some, such as expanded views, cannot be written to.
+        if not ranks.is_rank_zero and not torch.equal(tensors[name].cpu(), source):
+            tensors[name].copy_(source)
+
+
+class BufferBroadcast:
+    """Gives all ranks the buffers and extra state of rank 0, as torch's `DistributedDataParallel` does for buffers.
+
+    A checkpoint holds only the state of rank 0, so the other ranks must not carry their own into the next micro-step.
+    Only entries that have changed are sent, because most buffers are large constants such as attention masks.
+    """
+
+    def __init__(self, model: nn.Module, ranks: Ranks) -> None:
+        self._model, self._ranks = model, ranks
+        self._names: list[str] = []
+        if ranks.size > 1 and isinstance(model, CustomModel):
+            parameters = dict(model.named_parameters(remove_duplicate=False))
+            self._names = [name for name in model.state_dict() if name not in parameters]
+        self._shared: dict[str, Tensor] = {}
+
+    def synchronize(self) -> None:
+        """Overwrite this rank's state with that of rank 0. All ranks must call this method."""
+        if not self._names:
+            return
+        state, changed = self._model.state_dict(), None
+        if self._ranks.is_rank_zero:
+            changed = {
+                name: state[name].to("cpu", copy=True)
+                for name in self._names
+                if name not in self._shared or not torch.equal(state[name], self._shared[name])
+            }
+        self._shared |= {name: value.to(state[name].device) for name, value in self._ranks.broadcast(changed).items()}
+        if not self._ranks.is_rank_zero:
+            self._model.load_state_dict(self._shared, strict=False)

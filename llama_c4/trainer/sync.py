@@ -22,11 +22,9 @@ from llama_c4.data.batch import Batch
 from llama_c4.model.custom import CustomModel
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
-from llama_c4.trainer.checks import check_tensors
-from llama_c4.trainer.engine import StepOutcome
+from llama_c4.trainer.engine import StepOutcome, check_tensors
 from llama_c4.trainer.gradient_reducer import GradientReducer
-from llama_c4.trainer.model_state import BufferBroadcast, seed_micro_batch
-from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.optimizer_step import BufferBroadcast, SingleModelEngine, seed_micro_batch
 from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")

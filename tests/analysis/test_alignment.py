@@ -12,14 +12,14 @@ import pytest
 import torch
 from torch import Tensor
 
+from llama_c4.analysis import measurement
 from llama_c4.analysis import measurement as analysis_study
-from llama_c4.analysis import partial_results
 from llama_c4.analysis.alignment import AlignmentStudy
 from llama_c4.analysis.epoch_data import Epoch
 from llama_c4.analysis.measurement import run_study
 from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.estimators.quadratic_forms import summarize
+from llama_c4.dynamics.estimators.spectrum import summarize
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.runtime.atomic_io import write_json
@@ -61,15 +61,15 @@ def study(stream: Any = None, workers: list[Mapping[str, Tensor]] | None = None,
 
 def read_scalars(result_path: Path | None) -> dict[str, Any]:
     assert result_path is not None
-    record = partial_results.read_json(result_path)
+    record = measurement.read_json(result_path)
     return {key: value for key, value in record.items() if "/" in key}
 
 
 @pytest.mark.slow
 def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     uninterrupted = read_scalars(run_study(study(size=9), tmp_path / "whole", METADATA))
-    monkeypatch.setattr(partial_results, "SAVE_SECONDS", -1.0)
-    write, products = partial_results.write_json, DoubleBackward.quadratic_forms
+    monkeypatch.setattr(measurement, "SAVE_SECONDS", -1.0)
+    write, products = measurement.write_json, DoubleBackward.quadratic_forms
     num_products = 0
 
     def write_and_die(path: Path, value: Any) -> None:
@@ -81,7 +81,7 @@ def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytes
         num_products += 1
         return products(self, vectors)
 
-    monkeypatch.setattr(partial_results, "write_json", write_and_die)
+    monkeypatch.setattr(measurement, "write_json", write_and_die)
     monkeypatch.setattr(DoubleBackward, "quadratic_forms", count)
     result_path = None
     for _ in range(100):
@@ -98,7 +98,7 @@ def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytes
 def test_part_locked_by_another_process_is_skipped(tmp_path: Path) -> None:
     alignment_study = study()
     (folder,) = {p.parent for p in [_first_part(alignment_study, tmp_path)]}
-    with partial_results.Part(folder).try_lock() as acquired:
+    with measurement.Part(folder).try_lock() as acquired:
         assert acquired
         (folder / "progress.json").unlink()
         assert run_study(study(), tmp_path, METADATA) is None, "one part is missing, and the others are done"

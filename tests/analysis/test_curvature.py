@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.analysis.curvature import CurvatureStudy
-from llama_c4.analysis.partial_results import Part
+from llama_c4.analysis.curvature import CurvatureStudy, Threshold
+from llama_c4.analysis.measurement import Part
 from llama_c4.analysis.settings import parse_analysis_config
-from llama_c4.analysis.stability_threshold import Threshold
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.estimators.norm_sharpness import Cube
+from llama_c4.dynamics.estimators.sharpness import Cube
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from tests.dynamics.cases import ragged_set, random_batch, trained_llama

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4 import __version__
-from llama_c4.commands.error_handling import run_with_error_handling
+from llama_c4.commands.command import run_with_error_handling
 from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.main import COMMAND_GROUPS, COMMANDS, build_parser, main
 from llama_c4.commands.train import train_main

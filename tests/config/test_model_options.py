@@ -14,7 +14,7 @@ from llama_c4.config.identity import build_run_label, recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.hints import FOREIGN_MODEL_KEYS
 from llama_c4.run.estimate import build_run_plan
-from llama_c4.run.startup_summary import describe_budget
+from llama_c4.run.startup import describe_budget
 
 LLAMA3 = "model.rope_scaling={type:llama3,factor:8,low_freq_factor:1,high_freq_factor:4,original_context_length:256}"
 OPTIONS = ["model.num_kv_heads=1", "model.head_dim=32", "model.tie_embeddings=false", "model.qk_norm=true", LLAMA3]

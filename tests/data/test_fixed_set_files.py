@@ -21,7 +21,7 @@ from llama_c4.data.fixed_set_files import (
     write_fixed_set,
 )
 from llama_c4.data.loading.indexed_blocks import InMemoryBlocks, read_blocks
-from llama_c4.model.ops.attention_masks import find_document_starts, find_segment_starts
+from llama_c4.model.ops.attention import find_document_starts, find_segment_starts
 from tests.data.small_cache import small_tokens, write_cache
 
 CPU = torch.device("cpu")

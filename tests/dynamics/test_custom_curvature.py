@@ -12,8 +12,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from llama_c4.config.compose import compose_config
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.gauss_newton import GaussNewton
-from llama_c4.dynamics.hvp import DoubleBackward
+from llama_c4.dynamics.hvp import DoubleBackward, GaussNewton
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.custom import unwrap_model

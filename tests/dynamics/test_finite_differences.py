@@ -7,8 +7,7 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.finite_differences import FiniteDifferences
-from llama_c4.dynamics.hvp import DoubleBackward
+from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
 from llama_c4.dynamics.linear_operators import operator_noise, random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import dense_hessian, ragged_set, relative_error, trained_llama

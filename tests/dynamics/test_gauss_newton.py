@@ -8,8 +8,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, jacrev
 
 from llama_c4.data.batch import IGNORE_INDEX
-from llama_c4.dynamics.gauss_newton import GaussNewton
-from llama_c4.dynamics.hvp import DoubleBackward
+from llama_c4.dynamics.hvp import DoubleBackward, GaussNewton
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Bigram, Quadratic, ragged_set, relative_error, to_dense, trained_llama

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from llama_c4.config.errors import DataError
-from llama_c4.dynamics.probe_files import METADATA_KEY, PROBE_SET_FORMAT, load_probe_set, save_probe_set
+from llama_c4.dynamics.probe_sets import METADATA_KEY, PROBE_SET_FORMAT, load_probe_set, save_probe_set
 from tests.dynamics.cases import ragged_set
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.launch.allocation import CUDA, HIP, ROCR, list_visible_gpus
 from llama_c4.launch.local import _Queue
-from llama_c4.launch.local_gpus import CUDA, HIP, ROCR, list_visible_gpus
 from tests.launch.stages import make_stage
 
 LISTING = """GPU 0: NVIDIA A30 (UUID: GPU-aa)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.launch.job_status import cancel_jobs, show_all, show_jobs
+from llama_c4.launch.monitor import cancel_jobs, show_all, show_jobs
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.work import WorkUnit, run_work
 from llama_c4.runtime.stop_signals import EXIT_STOPPED

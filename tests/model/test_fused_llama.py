@@ -20,7 +20,7 @@ from llama_c4.model.arena import Arena
 from llama_c4.model.fused_llama import FusedLlama, check_fast_path
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.llama import Block, Llama, SwiGLU, build_model
-from llama_c4.model.ops import attention_masks
+from llama_c4.model.ops import attention
 from llama_c4.model.sampling import Sampling
 from tests.tiny_llama import llama_config
 from tests.tiny_training import tiny_runtime
@@ -72,7 +72,7 @@ def gradient(model: Llama, loss: Tensor) -> Tensor:
 def test_loss_and_gradients_equal_those_of_the_modules(
     backend: str, masks: str, recompute: bool, workers: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attention_masks, "WINDOW_UNIT", 2)
+    monkeypatch.setattr(attention, "WINDOW_UNIT", 2)
     model, batch = build(workers=workers, **MASKS[masks]), draw_batch(2, 3)
     expected = loss_of_logits(model, *batch)
     model.fast_path, model.recompute = FusedLlama(BACKENDS[backend]), recompute

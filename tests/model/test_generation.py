@@ -10,7 +10,7 @@ import torch
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.model.generation import CachedDecoder, generate_tokens, sample_token
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.ops import attention_masks
+from llama_c4.model.ops import attention as attention_masks
 from llama_c4.model.sampling import Sampling
 from tests.tiny_llama import llama_config
 from tests.tiny_training import tiny_runtime

@@ -25,7 +25,7 @@ from llama_c4.model.fused_llama import FusedLlama, check_fast_path
 from llama_c4.model.generation import CachedDecoder
 from llama_c4.model.llama import Llama, build_llama_config, build_model
 from llama_c4.model.ops import attention, linear
-from llama_c4.model.ops.attention_masks import build_layer_masks
+from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.roles import describe_parameters
 from tests.model.test_accounting import measure_training_peak
@@ -241,8 +241,7 @@ def test_traced_model_matches_the_reference(kernel: str, fast: bool, monkeypatch
 @pytest.mark.parametrize("name", ["linear", "all", "all without QK-norm"])
 def test_logits_gradients_and_curvature_match_transformers(name: str) -> None:
     transformers = pytest.importorskip("transformers")
-    from llama_c4.storage.checkpoint.huggingface import map_to_hf_names
-    from llama_c4.storage.checkpoint.huggingface_config import build_hf_config
+    from llama_c4.storage.checkpoint.huggingface import build_hf_config, map_to_hf_names
 
     model = build(OPTIONS.get(name, ALL | {"qk_norm": False}), loss="plain")
     cls = transformers.Qwen3ForCausalLM if model.config.qk_norm else transformers.LlamaForCausalLM

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from llama_c4.model import llama
 from llama_c4.model.llama import RotaryTable
-from llama_c4.model.rope import apply_interleaved_rope, interleave_halves
+from llama_c4.model.ops.fused import apply_interleaved_rope, interleave_halves
 from tests.tiny_llama import tiny_llama
 
 T, H, K = 6, 3, 8

@@ -14,8 +14,7 @@ from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting
 from llama_c4.model.compiled import compile_loss
-from llama_c4.model.ops.attention import reference_attention
-from llama_c4.model.ops.attention_masks import find_earliest_keys
+from llama_c4.model.ops.attention import find_earliest_keys, reference_attention
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
 from llama_c4.model.speedrun import layers, layout
 from llama_c4.model.speedrun.layers import compute_frequencies_and_scale

@@ -9,13 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.studies.ranking import (
+from llama_c4.studies.descriptions import (
     format_gap_to_best,
     format_list,
     format_loss_with_ci,
     summarize_ranking,
 )
-from llama_c4.studies.report.seed_table import render_seed_table
+from llama_c4.studies.report.sections import render_seed_table
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.stats.seed_variance import estimate_pooled_variance

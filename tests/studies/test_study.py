@@ -10,7 +10,7 @@ from scipy import stats
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import parse_definition
-from llama_c4.studies.method_descriptions import format_interval
+from llama_c4.studies.descriptions import format_interval
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.t_tests import Difference
 from tests.launch.campaign.conftest import run_through

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.studies.report.task_table import render_task_table
+from llama_c4.studies.report.sections import render_task_table
+from llama_c4.studies.results.evaluations import Score, TaskResult, compute_digest, compute_items_digest, write_result
 from llama_c4.studies.results.run_summary import read_run
-from llama_c4.studies.results.task_results import Score, TaskResult, compute_digest, compute_items_digest, write_result
 from tests.fake_runs import UPDATES, write_run
 
 DIFFICULTY = np.random.default_rng(0).normal(3, 1, size=30)

@@ -18,12 +18,12 @@ from llama_c4.model.arena import Arena
 from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
-from llama_c4.trainer.checks import RanksOutOfSync
-from llama_c4.trainer.decentralized import gossip_mixing
+from llama_c4.trainer.decentralized import mixing
 from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, build_topology
 from llama_c4.trainer.decentralized.outer_step import MixingSchedule
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
+from llama_c4.trainer.engine import RanksOutOfSync
 from tests.tiny_llama import tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_llama, update_at
 from tests.tiny_training import T, adamw, tiny_runtime
@@ -74,7 +74,7 @@ def train_topologies(ranks: Ranks, configs: list[PackedConfig]) -> list[dict[str
             run_update(engine, index)
         if ranks.size > 1:
             list(engine.gather_outcomes())
-        with mock.patch.dict(gossip_mixing.SLICE_ELEMENTS, cpu=1000):  # slices that end inside tensors
+        with mock.patch.dict(mixing.SLICE_ELEMENTS, cpu=1000):  # slices that end inside tensors
             result = {"distances": engine.consensus_distances(), "mean": engine.evaluation_model().state_dict()}
         state = engine.state_dict()
         results.append(result | {key: state.get(key, {}) for key in ("parameters", "outer")})

@@ -1,23 +1,35 @@
-"""Evaluate models on a list of tasks, with the prompts and seeds of `lm_eval.simple_evaluate`."""
+"""Evaluate models on a list of tasks, with the prompts and seeds of `lm_eval.simple_evaluate`.
+
+Resolve the names of `--tasks` and load the harness's tasks with their datasets.
+"""
 
 from __future__ import annotations
 
+import glob
+import logging
 import random
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from difflib import get_close_matches
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import lm_eval
+import lm_eval.tasks
 import numpy as np
 from lm_eval.defaults import DEFAULT_OTHER_SEED, DEFAULT_RANDOM_SEED
+from lm_eval.tasks import TaskManager
+from lm_eval.tasks._index import TaskIndex
+from lm_eval.tasks._yaml_loader import load_yaml
 
-from llama_c4.analysis.tasks.catalog import load_tasks
 from llama_c4.analysis.tasks.harness_model import HarnessModel
 from llama_c4.analysis.tasks.items import build_items, build_scores
 from llama_c4.config.errors import ConfigError, DataError, DivergedError, TrainingError, UserError
 from llama_c4.log import get_logger
 from llama_c4.runtime.seeding import fork_global_generators
-from llama_c4.studies.results.task_results import Item, TaskResult, compute_digest, compute_items_digest
+from llama_c4.studies.results.evaluations import Item, TaskResult, compute_digest, compute_items_digest
 from llama_c4.trainer.full_batch import compute_weights_digest
 
 logger = get_logger(__name__)
@@ -127,3 +139,151 @@ def _use_harness_seeds() -> Iterator[None]:
         random.seed(DEFAULT_RANDOM_SEED)
         np.random.seed(DEFAULT_OTHER_SEED)  # noqa: NPY002 (the global generator is intended)
         yield
+
+
+BUILT_IN_FOLDER = Path(lm_eval.tasks.__file__).parent
+_DEFINED_NAME = re.compile(r"""^["']?(?:task|group)["']?: *["']?([\w.-]+)""", re.MULTILINE)
+
+
+def load_tasks(names: Sequence[str], include_paths: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Load tasks and groups, downloading their datasets if necessary.
+
+    Args:
+        names: Tasks, groups, tags, wildcard patterns, YAML files or folders of YAML files.
+        include_paths: Folders with more task definitions. They take precedence over the harness's own.
+    Returns:
+        The name of each task or group → the result of `TaskManager.load`. A tag stands for its tasks.
+    Raises:
+        ConfigError: A name is unknown, or a task file is invalid.
+        DataError: A task or its dataset cannot be loaded.
+    """
+    files = {name: _find_files(name) for name in names}
+    configs = {file: _read_task_file(file) for group in files.values() for file in group}
+    registered = [name for name in names if not files[name]]
+    members = [member for config in configs.values() for member in _list_members(config)]
+    manager = _build_manager([*registered, *members], include_paths)
+    specs: list[str] = []
+    for name in names:
+        matches = [] if files[name] else manager.match_tasks([name])
+        if not matches and not files[name]:
+            files[name] = sorted(Path(name).glob("*.yaml"))
+            configs |= {file: _read_task_file(file) for file in files[name]}
+        if not matches and not files[name]:
+            raise ConfigError(_describe_unknown_name(name, manager, include_paths))
+        specs += map(str, files[name])
+        for match in matches:
+            specs += sorted(manager.task_index[match].tags) if match in manager.all_tags else [match]
+    loaded, sources = {}, dict[str, str]()
+    for spec in dict.fromkeys(specs):
+        config = configs.get(Path(spec), {})
+        name = config.get("group") or config.get("task") or spec
+        if sources.setdefault(name, spec) != spec:
+            raise ConfigError(f"--tasks: {sources[name]} and {spec} are both named {name}. Rename or remove one.")
+    for name, spec in sources.items():
+        if spec != name:  # the harness loads a group only from its index, where the group also finds its tasks
+            manager.task_index.pop(name, None)
+            TaskIndex.process_cfg(configs[Path(spec)], Path(spec).resolve(), manager.task_index)
+    for name in sources:
+        with _translate_errors(name):
+            loaded[name] = manager.load([name])
+        if not loaded[name]["tasks"]:
+            raise ConfigError(f"--tasks {name}: the group has no tasks. List them under `task:`.")
+    return loaded
+
+
+@contextmanager
+def _translate_errors(name: str) -> Iterator[None]:
+    """Turn any failure of a task's definition, code or dataset into a DataError."""
+    try:
+        yield
+    except Exception as error:  # the harness, datasets, Jinja and the tasks' own code raise unrelated types
+        reason = " ".join(str(error).split())[:400].rstrip(".")
+        if isinstance(error, ImportError):
+            hint = "Install the package that the task needs."
+        elif isinstance(error, OSError):
+            hint = (
+                "A Hub dataset needs network access or a copy in the Hugging Face cache, and local data_files are "
+                "relative to the working directory."
+            )
+        else:
+            hint = "Check the task's definition and data."
+        raise DataError(f"--tasks {name}: cannot load the task ({type(error).__name__}: {reason}). {hint}") from error
+
+
+def _find_files(name: str) -> list[Path]:
+    if not name.endswith((".yaml", ".yml")):
+        return []
+    files = [name] if Path(name).is_file() else sorted(glob.glob(name))  # noqa: PTH207 (the pattern may be absolute)
+    if not files:
+        raise ConfigError(f"--tasks {name}: no such file. Check the path.")
+    return list(map(Path, files))
+
+
+def _read_task_file(path: Path) -> dict[str, Any]:
+    try:
+        config = load_yaml(path, resolve_func=False)
+    except Exception as error:  # YAML syntax, encoding, or a missing include
+        raise ConfigError(f"{path}: not a valid task file ({' '.join(str(error).split())}). Correct it.") from error
+    if not isinstance(config.get("group") or config.get("task"), str):
+        raise ConfigError(f"{path}: expected a name under `task:` or `group:`. Add one.")
+    return config
+
+
+def _list_members(config: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the names that a group refers to, including those in nested groups."""
+    members = config.get("task")
+    for member in members if isinstance(members, list) else ():
+        if isinstance(member, Mapping):
+            yield from (name for key in ("task", "group") if isinstance(name := member.get(key), str))
+            yield from _list_members(member)
+        else:
+            yield str(member)
+
+
+def _build_manager(names: Sequence[str], include_paths: Sequence[str]) -> TaskManager:
+    """Index only the built-in folders that mention the names, because parsing every task file is slow."""
+    harness_logger = logging.getLogger("lm_eval.tasks._index")  # warns about duplicates among unrelated tasks
+    level, folders, searched = harness_logger.level, set[Path](), set[str]()
+    harness_logger.setLevel(logging.ERROR)
+    try:
+        if any(set(name) & set("*?[") for name in names):
+            return TaskManager(include_path=list(include_paths))
+        while True:
+            manager = TaskManager(include_path=[*sorted(folders, reverse=True), *include_paths], include_defaults=False)
+            index, needed = manager.task_index, list(names)
+            for name in needed:  # grows by the members of groups
+                if name in index:
+                    needed += [member for member in _list_members(index[name].cfg or {}) if member not in needed]
+            tags = manager.all_tags if folders else ()  # a tag may have more tasks in other folders
+            if not (missing := {name for name in needed if name not in index or name in tags} - searched):
+                return manager
+            searched |= missing
+            for name in missing:
+                word = re.compile(rf"{re.escape(name)}(?![\w-])(?<![\w-]{re.escape(name)})")
+                folders |= {folder for folder, text in _read_built_in_folders().items() if word.search(text)}
+    finally:
+        harness_logger.setLevel(level)
+
+
+@cache
+def _read_built_in_folders() -> dict[Path, str]:
+    """Return the text of the task files and templates in each built-in folder."""
+    return {
+        folder: "\n".join(
+            file.read_text(encoding="utf-8", errors="replace")
+            for file in folder.rglob("*")
+            if file.suffix in (".yaml", ".yml", "") and file.is_file()
+        )
+        for folder in BUILT_IN_FOLDER.iterdir()
+        if folder.is_dir()
+    }
+
+
+def _describe_unknown_name(name: str, manager: TaskManager, include_paths: Sequence[str]) -> str:
+    for file in (file for folder in include_paths for file in sorted(Path(folder).glob("**/*.yaml"))):
+        if name in file.read_text(encoding="utf-8", errors="replace") or file.stem == name:
+            _read_task_file(file)  # the harness skips invalid files silently
+    built_in = (match for text in _read_built_in_folders().values() for match in _DEFINED_NAME.findall(text))
+    similar = get_close_matches(name.lower(), sorted({*manager.all_tasks, *built_in}), n=3)
+    hint = f"Did you mean {' or '.join(similar)}?" if similar else "Add --include_path for custom tasks."
+    return f"--tasks {name}: no such task, group or tag. {hint} `lm_eval ls tasks` lists the built-in tasks."

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
-from llama_c4.config.conf_files import group_choices, list_choices
+from llama_c4.config.conf_files import group_choices, list_choices, parse_config_dirs, split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_nullable_sections, get_sections, leaves
 

@@ -12,8 +12,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.composition.search_path import CONFIG_DIR
-from llama_c4.config.conf_files import CONTROL_GROUP, group_choices, list_choices, sweeps_dir
+from llama_c4.config.conf_files import CONFIG_DIR, CONTROL_GROUP, group_choices, list_choices, sweeps_dir
 from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields, get_sections, get_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias

@@ -19,8 +19,7 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
-from llama_c4.config.conf_files import LAUNCH_KEY, group_choices
+from llama_c4.config.conf_files import LAUNCH_KEY, group_choices, parse_config_dirs, split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import coerce_value, get_nullable_sections, get_sections, is_text_key, is_text_list, leaves
 from llama_c4.config.formatting import to_hydra_value

@@ -3,12 +3,15 @@
 In the code, a sequence is called a `block`; it has T + 1 tokens for context length T. A span is a range of consecutive
 sequences that are shuffled together. The stream reads one span at a time, and converts sequences to int64
 only when it assembles a batch.
+
+A short hash of a run's training data. Runs with equal digests read the same sequences in the same order.
 """
 
 from __future__ import annotations
 
+import hashlib
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,8 +21,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch, BatchBuffer
-from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.digest import compute_stream_digest
+from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.data.loading.shuffle_order import Order, PassOrder, Span
 
 Identity = dict[str, int | str | None]
@@ -292,3 +294,29 @@ class _Prefetch:
         self._cancelled.set()
         self._thread.join()
         return self._buffer
+
+
+def compute_stream_digest(
+    split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: int, context_length: int
+) -> str:
+    """Hash the ordered sequence indices and the checksums of their shards into 16 hex digits of SHA-256.
+
+    Shards after the last sequence are not hashed, so appending shards to the cache does not change the digest.
+
+    Args:
+        split: The training split.
+        blocks: Sequence indices in reading order, in chunks of any length. With `data.fixed_tokens`, only one pass.
+        num_blocks: Number of sequences that the run reads.
+        context_length: T, tokens per sequence.
+    """
+    digest, last_sequence = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
+    for chunk in blocks:
+        digest.update(chunk.astype("<i8").tobytes())
+        last_sequence = max(last_sequence, int(chunk.max()))
+    shard_start = 0
+    for shard in split.shards:
+        if shard_start >= (last_sequence + 1) * split.block_stride(context_length):
+            break
+        digest.update(shard.sha256.encode())
+        shard_start += shard.num_tokens
+    return digest.hexdigest()[:16]

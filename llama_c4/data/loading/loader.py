@@ -7,6 +7,16 @@ hundreds of millions of tokens per second, far more than these models consume.
 In decentralized training with N workers (model replicas), one `batch` call returns B sequences for each
 worker, N·B in total. Worker i gets sequences i, i + N, i + 2N, … of the entire stream, so the workers partition the
 stream.
+
+Loader v2, the default: read groups of shards in file order, and prefetch the next group in the background.
+
+The sequences (`blocks` in the code) are shuffled within each group.
+
+Loader v1, the shuffling scheme of the sweeps published at github.com/WangZesen/tiny-llm.
+
+The loader takes as many sequences (`blocks` in the code) from the start of the cache as the run needs, and cuts this
+prefix into ranges. It shuffles the ranges, and then the sequences within each range. The order depends on the token
+budget, so a run that uses this loader cannot be extended. Loader v2 is the default.
 """
 
 from __future__ import annotations
@@ -22,8 +32,8 @@ from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.fixed_set import FixedSetStream
-from llama_c4.data.loading.loader_v1 import open_range_stream
-from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.loading.block_stream import Identity, ShuffledStream
+from llama_c4.data.loading.shuffle_order import GroupOrder, RangeOrder, build_multi_pass_order
 
 
 class BlockStream(Protocol):
@@ -130,4 +140,119 @@ def build_stream(
         device=device,
         prefetch=data.prefetch,
         passes=data.passes,
+    )
+
+
+V2_VERSION = 2
+
+
+def open_group_stream(
+    cache: TokenCache,
+    *,
+    context_length: int,
+    group_size: int,
+    seed: int | None,
+    total_blocks: int,
+    device: torch.device,
+    prefetch: bool,
+    passes: int = 1,
+) -> ShuffledStream:
+    """Open the training split of a cache in the order of `GroupOrder`.
+
+    Args:
+        cache: The token cache.
+        context_length: T, tokens per sequence.
+        group_size: Number of consecutive shards that are shuffled together.
+        seed: Shuffle seed; None keeps file order.
+        total_blocks: Number of sequences that training will read. Limits prefetching, but does not change the order.
+        device: Device of the batches.
+        prefetch: Read the next group in a background thread. Does not change the order.
+        passes: Maximum number of passes over the groups.
+    """
+    split = cache.train
+
+    def build_order(pass_index: int) -> GroupOrder:
+        return GroupOrder(
+            [shard.num_tokens for shard in split.shards],
+            group_size=group_size,
+            context_length=context_length,
+            seed=seed,
+            complete=split.complete,
+            pass_index=pass_index,
+            stride=split.block_stride(context_length),
+        )
+
+    order = build_multi_pass_order(build_order, passes)
+    identity: Identity = {
+        "version": V2_VERSION,
+        "cache_identity": cache.identity,
+        "context_length": context_length,
+        "shuffle_group_size": group_size,
+        "seed": seed,
+    }
+    return ShuffledStream(
+        cache,
+        order,
+        context_length=context_length,
+        device=device,
+        prefetch=prefetch,
+        num_positions=min(total_blocks, order.capacity),
+        identity=identity,
+    )
+
+
+V1_VERSION = 1
+
+
+def open_range_stream(
+    cache: TokenCache,
+    *,
+    context_length: int,
+    buffer_size_mib: int,
+    seed: int | None,
+    total_blocks: int,
+    device: torch.device,
+    prefetch: bool,
+    passes: int = 1,
+) -> ShuffledStream:
+    """Open the training split of a cache in the order of `RangeOrder`.
+
+    Args:
+        cache: The token cache. If it is smaller than the budget, the prefix is the entire training split.
+        context_length: T, tokens per sequence.
+        buffer_size_mib: Size of a range in MiB.
+        seed: Shuffle seed; None keeps file order.
+        total_blocks: Number of sequences that training will read.
+        device: Device of the batches.
+        prefetch: Read the next range in a background thread. Does not change the order.
+        passes: Maximum number of passes over the prefix.
+    """
+    prefix_sequences = min(total_blocks, cache.train.num_blocks(context_length))
+
+    def build_order(pass_index: int) -> RangeOrder:
+        return RangeOrder(
+            prefix_sequences,
+            buffer_size_mib=buffer_size_mib,
+            context_length=context_length,
+            seed=seed,
+            pass_index=pass_index,
+        )
+
+    order = build_multi_pass_order(build_order, passes)
+    identity: Identity = {
+        "version": V1_VERSION,
+        "cache_identity": cache.identity,
+        "context_length": context_length,
+        "buffer_size_mib": buffer_size_mib,
+        "total_blocks": total_blocks,
+        "seed": seed,
+    }
+    return ShuffledStream(
+        cache,
+        order,
+        context_length=context_length,
+        device=device,
+        prefetch=prefetch,
+        num_positions=total_blocks,
+        identity=identity,
     )

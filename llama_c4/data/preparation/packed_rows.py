@@ -27,6 +27,7 @@ from llama_c4.data.cache import (
     Tokens,
     TokenSplit,
     get_token_dtype,
+    read_provenance,
 )
 from llama_c4.data.cache_match import compare_files, compare_settings, has_enough_tokens, reject_differences
 from llama_c4.data.preparation.partial_cache import TEXT_CACHE_FOLDER, WorkingFolder, claim_working_folder
@@ -35,7 +36,6 @@ from llama_c4.data.preparation.sequence_packing import pack_stream
 from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter, translate_write_errors
 from llama_c4.data.preparation.text import TextPreparation, build_ancestors, resolve_train_tokens
 from llama_c4.data.preparation.text_split import has_min_tokens
-from llama_c4.data.provenance import read_provenance
 from llama_c4.data.sources.build import build_row_settings, build_token_file_settings
 from llama_c4.data.token_files import TokenFiles
 

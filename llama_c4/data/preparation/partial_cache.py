@@ -17,15 +17,15 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.cache import (
     CACHE_TOKENIZER_FILE,
     MANIFEST_FILE,
+    PROVENANCE_FILE,
     Shard,
     TokenCache,
     TokenDtype,
     compute_manifest_identity,
     get_partial_path,
 )
+from llama_c4.data.cache_summary import Overlap, measure_overlap
 from llama_c4.data.preparation.shards import FullShards, translate_write_errors
-from llama_c4.data.provenance import PROVENANCE_FILE
-from llama_c4.data.split_overlap import Overlap, measure_overlap
 from llama_c4.runtime.atomic_io import atomic_write, format_strict_json, move, sync_folder
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, FilesConfig, HubConfig, TextConfig
-from llama_c4.data.cache import CACHE_FORMAT, CACHE_TOKENIZER_FILE, CACHE_VERSION, TokenCache
+from llama_c4.data.cache import CACHE_FORMAT, CACHE_TOKENIZER_FILE, CACHE_VERSION, TokenCache, is_legacy
 from llama_c4.data.cache_code import describe_data_code
 from llama_c4.data.cache_match import (
     check_tokenizer_file,
@@ -24,7 +24,6 @@ from llama_c4.data.cache_match import (
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.text_split import TextSplitBuilder
-from llama_c4.data.provenance import is_legacy
 from llama_c4.data.sources.build import (
     build_row_settings,
     build_source,
@@ -39,10 +38,10 @@ from llama_c4.data.sources.documents import (
 from llama_c4.data.sources.hub_corpus import HubCorpus
 from llama_c4.data.sources.hub_streaming import fetch_latest_commit
 from llama_c4.data.sources.local_corpus import FilesCorpus
-from llama_c4.data.sources.plain_text import matches_legacy_rule
+from llama_c4.data.sources.text_files import matches_legacy_rule
 from llama_c4.data.tokenization.encode_pool import build_encoder
 from llama_c4.data.tokenization.tokenizer import Tokenizer, compute_file_fingerprint, load_cached_tokenizer
-from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.cgroup import count_usable_cores
 
 SPLITS = ("validation", "train")
 """The splits in order of preparation. The small split comes first, so that errors surface early."""

@@ -27,8 +27,8 @@ from llama_c4.data.sources.hub_corpus import HubCorpus
 from llama_c4.data.sources.hub_streaming import HubDataset, download_tokenizer
 from llama_c4.data.sources.local_corpus import FilesCorpus
 from llama_c4.data.sources.sample_corpus import SampleCorpus
+from llama_c4.data.tokenization.text_pieces import sample_texts
 from llama_c4.data.tokenization.tokenizer import Tokenizer, read_tokenizer, train_tokenizer
-from llama_c4.data.tokenization.training_sample import sample_texts
 
 OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_tokens": False}
 """Source settings and their defaults. Manifests omit these defaults, so that older caches keep their manifest hash."""

@@ -7,8 +7,8 @@ from collections.abc import Generator
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
+from llama_c4.data.sources.dataset_folder import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
-from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents, translate_read_errors
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")

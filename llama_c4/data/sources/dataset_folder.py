@@ -1,14 +1,19 @@
-"""Recognize the data files and splits of dataset folders: Hugging Face repositories and `save_to_disk` output."""
+"""Recognize the data files and splits of dataset folders: Hugging Face repositories and `save_to_disk` output.
+
+Assign files to splits by name, using the split keywords of Hugging Face `datasets`.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import re
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PurePath
+from typing import Generic, TypeVar
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.split_names import File, FileSelection, compute_relative_names, infer_split
 from llama_c4.data.sources.text_files import has_row_suffix, translate_read_errors
 
 _METADATA_FILE = re.compile(
@@ -102,4 +107,125 @@ def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = Tru
         selection.train = [file for file in selection.train if file not in held_out]
         selection.validation = selection.validation or [file for file in held_out if held_out[file] == "validation"]
         selection.skipped |= {file: f"{held_out[file]} split" for file in held_out if file not in selection.validation}
+    return selection
+
+
+File = TypeVar("File", bound=str | PurePath)
+
+_SPLIT_KEYWORDS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+AMBIGUOUS_NAME = "ambiguous name"
+_DELIMITERS = re.compile(r"[-._ =0-9]+")
+
+
+@dataclass
+class FileSelection(Generic[File]):
+    """The files of each split in reading order, and the skipped files with the reason for skipping each."""
+
+    train: list[File] = field(default_factory=list)
+    validation: list[File] = field(default_factory=list)
+    skipped: dict[File, str] = field(default_factory=dict)
+
+    def files(self, split: str) -> list[File]:
+        """Return the files of a split. Without validation files, both splits are drawn from the training files."""
+        return self.train if split == "train" else self.validation or self.train
+
+    def replace_validation(self, files: Sequence[File]) -> None:
+        """Use `files` for validation, and mark the previous validation files as skipped."""
+        self.skipped |= dict.fromkeys(self.validation, "unused validation split")
+        self.validation = list(files)
+        for file in files:
+            self.skipped.pop(file, None)
+
+    def skip_others(self, files: Iterable[File], reason: str) -> None:
+        """Mark files as skipped, unless they belong to a split or are already skipped."""
+        assigned = {*self.train, *self.validation, *self.skipped}
+        self.skipped |= {file: reason for file in files if file not in assigned}
+
+    def skipped_names(self) -> dict[str, str]:
+        """Map the relative name of each skipped file to the reason."""
+        names = compute_relative_names([*self.train, *self.skipped])
+        return {names[file]: reason for file, reason in self.skipped.items()}
+
+
+def infer_split(name: str) -> str | None:
+    """Return the split that a relative path is named after: `train`, `validation`, `test` or None.
+
+    A path component that consists only of a keyword takes precedence over a component that merely contains one, so
+    `train/blood_test.txt` is training data. Otherwise the last keyword wins, so `training_data/wiki.valid.txt` is
+    validation data.
+    """
+    exact, partial = None, None
+    for component in PurePath(name.lower()).parts:
+        words = [word.removesuffix("set") for word in _DELIMITERS.split(component)]
+        splits = [_SPLIT_KEYWORDS[word] for word in words if word in _SPLIT_KEYWORDS]
+        if splits:
+            partial = splits[-1]
+            exact = partial if _is_bare_keyword(component) else exact
+    return exact or partial
+
+
+def compute_relative_names(files: Sequence[File]) -> dict[File, str]:
+    """Map each path or URL to its name relative to the deepest folder that contains all of them."""
+    parts = [PurePath(file).parts for file in files]
+    depth = len(os.path.commonprefix([path[:-1] for path in parts]))  # noqa: RUF071 - compares tuples of components
+    return {file: "/".join(path[depth:]) for file, path in zip(files, parts, strict=True)}
+
+
+def _is_bare_keyword(name: str) -> bool:
+    """Check whether a component of the path has only split keywords and numbers, like `val-00001-of-00002.jsonl`."""
+    stems = (set(_DELIMITERS.split(part.partition(".")[0])) - {"", "of"} for part in PurePath(name.lower()).parts)
+    return any(stem and stem <= _SPLIT_KEYWORDS.keys() for stem in stems)
+
+
+def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
+    """Find split keywords in names that are otherwise equal, such as `TinyTrain.txt` and `TinyValid.txt`."""
+    groups: dict[tuple[str, str], dict[File, str]] = {}
+    for file, name in names.items():
+        for keyword, split in _SPLIT_KEYWORDS.items():
+            prefix, match, suffix = re.sub(r"\d+", "", name.lower()).rpartition(keyword)
+            if match:
+                groups.setdefault((prefix, suffix), {})[file] = split
+    return {
+        file: split for group in groups.values() if {"train"} < set(group.values()) for file, split in group.items()
+    }
+
+
+def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[File]:
+    """Assign files to splits by name. Test files are skipped.
+
+    A file without a split keyword in its name is normally training data. It is skipped if the corpus is already split,
+    meaning that at least half of the files have a keyword and there are both training and held-out files. For example,
+    an `input.txt` next to `train.txt` and `val.txt` usually contains the validation text.
+
+    Args:
+        names: Relative name of each file, in reading order.
+        explicit: Whether the user selected the files by name or glob, rather than by folder. If so, and if their names
+            all indicate the same split, they are all used for training.
+    """
+    splits = {file: infer_split(name) for file, name in names.items()}
+    splits |= _match_counterparts({file: name for file, name in names.items() if splits[file] is None})
+    if explicit and len(set(splits.values())) == 1:
+        return FileSelection(train=list(names))
+    inferred_splits = [split for split in splits.values() if split is not None]
+    # A keyword is deliberate if it is a whole name (val.txt) or has a counterpart (wiki.train.txt, wiki.valid.txt).
+    deliberate = {*_match_counterparts(names), *(file for file, name in names.items() if _is_bare_keyword(name))}
+    has_training_split = any(splits[file] == "train" for file in deliberate)
+    is_presplit = has_training_split and len(set(inferred_splits)) > 1 and 2 * len(inferred_splits) >= len(names)
+    keywords_are_rare = 10 * len(inferred_splits) < len(names)
+    selection = FileSelection[File]()
+    for file, split in splits.items():
+        if split in ("validation", "test") and keywords_are_rare and file not in deliberate:
+            selection.skipped[file] = AMBIGUOUS_NAME  # Val_Kilmer.txt must not become the whole validation split
+        elif split == "validation":
+            selection.validation.append(file)
+        elif split == "test":
+            selection.skipped[file] = "test split"
+        elif split is None and is_presplit:
+            selection.skipped[file] = "in no split"
+        else:
+            selection.train.append(file)
     return selection

@@ -13,10 +13,15 @@ from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import HubConfig
-from llama_c4.data.sources.dataset_folder import find_metadata_files, read_saved_splits, select_declared
+from llama_c4.data.sources.dataset_folder import (
+    FileSelection,
+    compute_relative_names,
+    find_metadata_files,
+    read_saved_splits,
+    select_declared,
+)
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents, select_split_documents
 from llama_c4.data.sources.hub_streaming import stream_rows
-from llama_c4.data.sources.split_names import FileSelection, compute_relative_names
 from llama_c4.data.sources.text_files import find_files, translate_read_errors
 
 _MIN_HASHED_BYTES = 1 << 30

@@ -10,13 +10,15 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import FilesConfig
 from llama_c4.config.validation.exclusive_keys import is_evaluation_only
 from llama_c4.data.sources.dataset_folder import (
+    FileSelection,
+    compute_relative_names,
     find_metadata_files,
     read_card_splits,
     read_saved_splits,
+    select_by_name,
     select_declared,
 )
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, select_split_documents
-from llama_c4.data.sources.split_names import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents
 from llama_c4.data.sources.utf8 import find_character_start
 

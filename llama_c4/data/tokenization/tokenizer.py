@@ -1,10 +1,23 @@
-"""Load, validate and train tokenizers."""
+"""Load, validate and train tokenizers.
+
+Streaming detokenization of arbitrary token sequences.
+
+A model can emit byte tokens that are not valid UTF-8. `tokenizers.decoders.DecodeStream` raises on them, because the
+byte-fallback decoder then replaces the whole run of bytes, including characters that were already returned.
+
+Encode prompts as transformers does. Unlike in a document, the text of a special token becomes that token.
+
+Check whether two tokenizers give the same ids. Their files may differ, because exports rewrite tokenizer.json.
+"""
 
 from __future__ import annotations
 
+import codecs
 import hashlib
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +28,13 @@ from tokenizers import decoders, models, pre_tokenizers, trainers
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import MAX_VOCAB_SIZE
 from llama_c4.data.cache import CACHE_TOKENIZER_FILE, Tokens, get_token_dtype
-from llama_c4.data.tokenization.detokenize import stream_text
 from llama_c4.data.tokenization.document_encoder import AMBIGUOUS_EOS_HINT, DocumentEncoder, EncoderSettings
 from llama_c4.data.tokenization.tokenizer_json import (
     adapt_for_plain_text,
     as_utf8,
     detect_model_type,
     find_unknown_id,
+    format_unreadable_error,
     list_missing_bytes,
     list_non_special_tokens,
     list_special_tokens,
@@ -234,3 +247,126 @@ def train_tokenizer(texts: Iterable[str], *, vocab_size: int, eos_token: str) ->
         [f"{UNUSED_PREFIX}{number}>" for number in range(tokenizer.get_vocab_size(), vocab_size)]
     )
     return Tokenizer(tokenizer.to_str().encode(), eos_token=eos_token, name="train")
+
+
+REPLACEMENT_CHAR = "\N{REPLACEMENT CHARACTER}"
+_BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
+
+
+def stream_text(tokenizer: tokenizers.Tokenizer, ids: Iterable[int], prompt: Sequence[int] = ()) -> Iterator[str]:
+    """Yield the text of `ids` as soon as its characters are complete.
+
+    Invalid bytes become U+FFFD, except at the very end, where they may be an incomplete character and are omitted.
+
+    Args:
+        tokenizer: Special tokens and ids outside its vocabulary are skipped.
+        ids: The generated tokens.
+        prompt: The preceding tokens, which determine whether the first word starts with a space.
+    """
+    join = " ".join if tokenizer.decoder is None else tokenizer.decoder.decode
+    has_byte_fallback = join(["<0x41>"]) == "A"
+
+    def group_tokens(source: Iterable[int]) -> Iterator[list[str]]:
+        special = {index for index, token in tokenizer.get_added_tokens_decoder().items() if token.special}
+        tokens = filter(None, (tokenizer.id_to_token(index) for index in source if index not in special))
+        return _repair_bytes(tokens) if has_byte_fallback else ([token] for token in tokens)
+
+    context = [token for group in group_tokens(prompt) for token in group]
+    pending: list[str] = []
+    text = ""
+    for group in group_tokens(ids):
+        pending += group
+        text = join(context + pending)[len(join(context)) if context else 0 :]
+        if text and not text.endswith(REPLACEMENT_CHAR):
+            yield text
+            context, pending, text = pending, [], ""
+    if text := text.rstrip(REPLACEMENT_CHAR):
+        yield text
+
+
+def _repair_bytes(tokens: Iterable[str]) -> Iterator[list[str]]:
+    """Group tokens into complete characters, replacing invalid byte tokens with the bytes of U+FFFD."""
+    utf8 = codecs.getincrementaldecoder("utf-8")(errors="replace")
+    for token in tokens:
+        match = _BYTE_TOKEN.fullmatch(token)
+        text = utf8.decode(bytes.fromhex(match[1])) if match else utf8.decode(b"", final=True)
+        if group := [f"<0x{byte:02X}>" for byte in text.encode()] + ([] if match else [token]):
+            yield group
+
+
+class PromptEncoder:
+    """Encodes texts with the tokenizer.json of a Hugging Face model, which `name` identifies in messages.
+
+    Attributes:
+        prefix: The special tokens that the tokenizer puts before every text.
+    Raises:
+        DataError: The text is not a tokenizer.json.
+    """
+
+    def __init__(self, tokenizer_json: str, *, name: str) -> None:
+        try:
+            self._library = tokenizers.Tokenizer.from_str(tokenizer_json)
+        except Exception as error:  # the library raises no specific type
+            raise DataError(format_unreadable_error(name, error)) from None
+        self._library.no_padding()
+        self._library.no_truncation()
+        added = self._library.get_added_tokens_decoder()
+        self._special_ids = {index for index, token in added.items() if token.special}
+        encoding = self._library.encode("a")
+        self.prefix: list[int] = encoding.ids[: len(list(takewhile(bool, encoding.special_tokens_mask)))]
+
+    def encode(self, text: str) -> list[int]:
+        """Encode a text without adding any token. Raises DataError if it cannot be encoded."""
+        try:
+            return list(self._library.encode(text, add_special_tokens=False).ids)
+        except Exception as error:  # the library raises no specific type
+            raise DataError(f"{text[:80]!r} is not valid text ({error}). Enter it in UTF-8.") from None
+
+    def add_prefix(self, ids: list[int]) -> list[int]:
+        """Put `prefix` before the ids, unless they start with it, as the output of a chat template may."""
+        return ids if ids[: len(self.prefix)] == self.prefix else [*self.prefix, *ids]
+
+    def encode_with_start(self, text: str, bos_id: int) -> list[int]:
+        """Encode a text after `bos_id`. A text that starts with a special token, such as a chat, gets only `prefix`."""
+        ids = self.encode(text)
+        return self.add_prefix(ids) if ids and ids[0] in self._special_ids else [bos_id, *ids]
+
+
+_PROBES = (
+    "Hello World, HELLO world! It's 12345.678; we'll see (won't we?).",
+    "two  spaces,   three,\ttab\nline\r\n\n  indented ",
+    "Caf\u00e9 cafe\u0301 \ufb01n \uff21\u00a0\u00df \u4f60\u597d \u041c\u0438\u0440 \U0001f600",
+)
+"""Texts that reveal differences in case folding, Unicode normalization and the splitting of digits and spaces."""
+_TOKENS_PER_TEXT = 64
+
+
+def find_id_difference(a: Tokenizer, b: Tokenizer, texts: Sequence[str] = ()) -> str | None:
+    """Describe how the ids of two tokenizers differ, or return None if they agree.
+
+    The vocabularies must be equal, except that one may have more special tokens, which text never produces. Unless the
+    encoding rules are identical, both tokenizers then encode `texts`, some probes, and texts made of the whole
+    vocabulary, which exercise the merges. The choice of the EOS token is not compared.
+    """
+    if a.encoder_settings.text_tokenizer_json == b.encoder_settings.text_tokenizer_json:
+        return None
+    settings = [parse(tokenizer.data, tokenizer.name) for tokenizer in (a, b)]
+    ids_a, ids_b = (read_vocabulary(content, a.name) for content in settings)
+    special = {token for content in settings for token in list_special_tokens(content)}
+    for token in ids_a | ids_b:
+        id_a, id_b = ids_a.get(token, "none"), ids_b.get(token, "none")
+        if id_a != id_b and (token not in special or "none" not in (id_a, id_b)):
+            return f"the token {token!r} has the ids {id_a} and {id_b}"
+    starts = range(0, a.vocab_size, _TOKENS_PER_TEXT)
+    entries = (a.decode(range(start, start + _TOKENS_PER_TEXT)).strip() for start in starts)
+    for text in (*texts, *_PROBES, *entries):
+        if _encode(a, text) != _encode(b, text):
+            return f"they encode the text that starts with {text[:40]!r} differently"
+    return None
+
+
+def _encode(tokenizer: Tokenizer, text: str) -> list[int] | None:
+    try:
+        return tokenizer.encode(text)
+    except DataError:  # such as an unknown word, if the tokenizer has no unknown token
+        return None

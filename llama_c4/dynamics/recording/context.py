@@ -22,7 +22,7 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.micro_batches import MicroBatchStats
-from llama_c4.dynamics.recording.partial_result import PartialResult
+from llama_c4.dynamics.recording.progress import PartialResult
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.model.language_model import LanguageModel
 

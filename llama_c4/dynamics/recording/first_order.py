@@ -17,11 +17,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.estimators.alignment import cosine, ratio, sum_by_block, tensor_dots
+from llama_c4.dynamics.estimators.directional_curvature import Secant
 from llama_c4.dynamics.estimators.gradient_noise import NoiseScale, measure_anti_alignment, noise_scale
 from llama_c4.dynamics.estimators.line_probe import Line, LineFit, probe_blocks, probe_line
-from llama_c4.dynamics.estimators.secant import Secant
-from llama_c4.dynamics.estimators.singular_values import singular_values, summarize
+from llama_c4.dynamics.estimators.tensor_statistics import (
+    cosine,
+    ratio,
+    singular_values,
+    sum_by_block,
+    summarize,
+    tensor_dots,
+)
 from llama_c4.dynamics.flat_params import by_kind, by_layer, dot, norm
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.passes import PassResult

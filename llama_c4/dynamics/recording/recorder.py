@@ -40,10 +40,8 @@ from llama_c4.dynamics.recording.first_order import (
     measure_norms,
     measure_singular_values,
 )
-from llama_c4.dynamics.recording.micro_batches import MicroBatchRows
-from llama_c4.dynamics.recording.other_ranks import MicroBatchObserver
-from llama_c4.dynamics.recording.partial_result import PartialResult, ResumeState
-from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.dynamics.recording.micro_batches import MicroBatchObserver, MicroBatchRows
+from llama_c4.dynamics.recording.progress import MeasurementProgress, PartialResult, ResumeState
 from llama_c4.dynamics.recording.second_order import (
     DENSITY_SAMPLES,
     DENSITY_STEPS,

@@ -16,15 +16,21 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from llama_c4.dynamics.estimators.norm_sharpness import Ball, Cube, SpectralBalls, dual_norm, norm_sharpness
-from llama_c4.dynamics.estimators.sharpness import relative_sharpness
+from llama_c4.dynamics.estimators.sharpness import (
+    Ball,
+    Cube,
+    SpectralBalls,
+    dual_norm,
+    norm_sharpness,
+    relative_sharpness,
+)
 from llama_c4.dynamics.estimators.spectrum import SpectralDensity, spectral_density
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer, dot, norm
 from llama_c4.dynamics.lanczos import Extremes, extreme_eigenvalues
 from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
-from llama_c4.dynamics.recording.partial_result import ResumeState
+from llama_c4.dynamics.recording.progress import ResumeState
 from llama_c4.optim.group_lrs import has_single_lr
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale

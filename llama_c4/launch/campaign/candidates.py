@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.composition.search_path import split_config_dirs
-from llama_c4.config.conf_files import group_choices
+from llama_c4.config.conf_files import group_choices, split_config_dirs
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaves, to_stored_key
@@ -31,7 +30,7 @@ from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.run.checks import check_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
-from llama_c4.storage.metrics.wandb.environment import read_variable
+from llama_c4.storage.metrics.wandb.run_identity import read_variable
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,9 +25,8 @@ from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
-from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
-from llama_c4.launch.stages import Cluster, Stage
+from llama_c4.launch.stages import Cluster, Stage, load_cluster
 from llama_c4.launch.stored_jobs import store_code_digests
 from llama_c4.launch.sweeps.cost_forecast import (
     format_forecast,

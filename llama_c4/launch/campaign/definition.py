@@ -1,4 +1,13 @@
-"""Find, load and compare the files that define campaigns (sequences of sweeps). `schema.py` describes their keys."""
+"""Find, load and compare the files that define campaigns (sequences of sweeps). `schema.py` describes their keys.
+
+Error messages for a campaign file: pydantic's type and bound errors, and the rules that involve several keys.
+
+Each message starts with its dotted key. `candidates.py` checks the settings of the individual runs.
+
+A campaign is a sequence of sweeps (stages), each of which promotes its best configurations (`recipe` in the code and
+messages) to the next. A race is a stage that adds seeds in rounds and eliminates configurations after each round.
+`schema.Promotion` describes the keys under `promote`, such as `top`, `carry` and `tie`.
+"""
 
 from __future__ import annotations
 
@@ -6,22 +15,24 @@ import dataclasses
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, cast
 
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.composition.search_path import CONFIG_DIR
-from llama_c4.config.conf_files import sweeps_dir
+from llama_c4.config.conf_files import CONFIG_DIR, group_choices, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import format_value
+from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
+from llama_c4.config.formatting import format_value, reveal_confusable_characters
+from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.validation.sweep_limit import check_sweep_size
+from llama_c4.config.sweep import check_sweep_size
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
-from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.campaign.validation import check_command_line, check_rules, format_schema_error
+from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition, Promotion, StageDefinition
+from llama_c4.run.hydra.settings import is_job_setting
 
 _FILE_HINT = "see sweeps/campaign_demo.yaml for an example"
 _RESOURCES_KEY_PATTERN = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
@@ -128,3 +139,180 @@ def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) ->
 
 def _format_value(settings: Mapping[str, Any], key: str) -> str:
     return format_value(settings[key]) if key in settings else "absent"
+
+
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
+_FIELDS_BY_KEY = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
+"""Key, without the prefix `stages.NAME.` → its schema. Keys that both a campaign and a stage have share their type."""
+_MISSING_HINTS = {
+    "name": "Set name: NAME.",
+    "stages": "List the stages by name under stages:.",
+    "top": "Set top: NUMBER, the number of recipes to promote.",
+}
+_RUN_KEY_ERROR = "run.* cannot be set in a campaign, which manages its run folders. Remove it."
+
+
+def format_schema_error(error: Any) -> str:
+    """Format one entry of pydantic's `ValidationError.errors()`."""
+    path = [str(part) for part in error["loc"]]
+    key, kind, value = reveal_confusable_characters(".".join(path)), error["type"], format_value(error["input"])
+    if kind == "missing":
+        return f"{key} is missing. {_MISSING_HINTS.get(path[-1], f'Set {path[-1]}: VALUE.')}"
+    if kind in ("unexpected_keyword_argument", "extra_forbidden"):
+        similar = get_close_matches(path[-1], _FIELD_NAMES, n=1)
+        return f"{key}: unknown key. {f'Did you mean {similar[0]}?' if similar else 'Remove it.'}"
+    if kind in ("dataclass_type", "dict_type"):
+        return f"{key}={value}: expected KEY: VALUE pairs."
+    if leaf := _FIELDS_BY_KEY.get(".".join(path[2:] if path[0] == "stages" else path)):
+        return f"{key}={value}: expected {leaf.rule}{f' ({leaf.info.description})' if leaf.info.description else ''}."
+    return f"{key}={value}: {error['msg'][0].lower()}{error['msg'][1:]}."  # an entry of a list or mapping
+
+
+def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
+    """Yield an error for each violated rule that the field types do not express."""
+    if not _NAME_PATTERN.fullmatch(campaign.name):
+        yield f"name={campaign.name}: expected a folder name of letters, digits, - and _."
+    if not campaign.stages:
+        yield f"stages is empty. {_MISSING_HINTS['stages']}"
+    yield from _check_overrides("overrides", campaign.overrides)
+    yield from _check_distinct("seeds", campaign.seeds)
+    for name in campaign.stages:
+        yield from _check_stage(campaign, name)
+
+
+def check_command_line(campaign: CampaignDefinition, overrides: tuple[str, ...]) -> Iterator[str]:
+    """Yield an error for each command-line override that cannot apply to all runs of a campaign."""
+    parsed = read_overrides(overrides)
+    yield from parsed.errors
+    yield from _check_overrides("command line", overrides)
+    for key, override in (*parsed.choices.items(), *parsed.values.items()):
+        if (field := key.partition(".")[0]) in get_fields(CampaignDefinition) and not override.prefix:
+            yield f"{override.text}: {field} is a key of the campaign file, not a run setting. Edit a copy of the file."
+        for name, stage in campaign.stages.items():
+            fixed = read_overrides(stage.overrides)
+            if key in stage.axes or key in fixed.values or key in fixed.choices:
+                place = f"stages.{name}.{'axes' if key in stage.axes else 'overrides'}"
+                yield f"{override.text}: {place} sets {key}. Remove the override, or edit a copy of the campaign file."
+                break
+
+
+def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
+    stage, key = campaign.stages[name], f"stages.{name}"
+    if not _NAME_PATTERN.fullmatch(name) or name.startswith(SELECTION_JOB_PREFIX):
+        yield (
+            f"{key}: expected a name of letters, digits, - and _. "
+            f"The prefix {SELECTION_JOB_PREFIX} is reserved for selection jobs."
+        )
+    yield from _check_overrides(f"{key}.overrides", stage.overrides)
+    yield from _check_distinct(f"{key}.seeds", stage.seeds)
+    if stage.seeds is None and campaign.seeds is None:
+        yield f"{key}.seeds is missing. Set seeds: [42] for this stage or for the whole campaign."
+    fixed = read_overrides(stage.overrides)
+    inherited = campaign.inherited_keys(name)
+    for axis, values in stage.axes.items():
+        yield from _check_axis(f"{key}.axes.{axis}", axis, values)
+        if axis in inherited:
+            yield (
+                f"{key}.axes.{axis}: this setting is also promoted from the previous stage. Remove it from the axes "
+                "or from the previous stage's promote.keys."
+            )
+    for varied in (*stage.axes, *inherited):
+        if varied in fixed.values or varied in fixed.choices:
+            yield f"{key}.overrides: sets {varied}, which this stage varies. Remove the override or stop varying it."
+    if not stage.axes and not inherited:
+        yield f"{key}.axes is empty, and nothing is promoted into this stage. Add an axis as KEY: [VALUES]."
+    yield from _check_promotion(campaign, name)
+
+
+def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
+    rule, key = campaign.stages[name].promote, f"stages.{name}.promote"
+    is_last = campaign.next_stage(name) is None
+    if rule is None:
+        if not is_last:
+            yield f"{key} is missing. Set promote: {{top: NUMBER}}, the number of recipes for the next stage."
+        return
+    if is_last:
+        yield f"{key}: has no effect in the last stage. Remove it."
+        return
+    if unknown := [k for k in rule.keys or () if k not in campaign.recipe_keys(name)]:
+        yield (
+            f"{key}.keys: {', '.join(unknown)} must be varied in this stage. "
+            f"Choose from {', '.join(campaign.recipe_keys(name))}."
+        )
+        return
+    yield from _check_distinct(f"{key}.keys", rule.keys)
+    if rule.top > (limit := len(campaign.list_possible_promotions(name))):
+        yield f"{key}.top={rule.top}: expected at most {limit}, the number of recipes."
+    if rule.min_complete > (limit := campaign.max_recipes(name)):
+        yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
+    yield from _check_race(campaign, name, rule)
+    for tie_breaker in rule.ties:
+        if not _may_be_setting(tie_breaker):
+            yield f"{key}.ties: unknown setting {tie_breaker}. Did you mean {suggest_keys(tie_breaker) or 'optim.lr'}?"
+
+
+def _check_race(campaign: CampaignDefinition, name: str, rule: Promotion) -> Iterator[str]:
+    key, seed_counts = f"stages.{name}.promote", rule.seeds
+    if seed_counts is None:
+        for field in ("tie", "risk", "carry", "noise", "noise_freedom"):
+            if getattr(rule, field) is not None:
+                yield f"{key}.{field}: applies only to a race. Remove it, or start a race by adding seeds: [3, 5, 8]."
+        return
+    setting = f"{key}.seeds={format_value(list(seed_counts))}"
+    if not seed_counts or list(seed_counts) != sorted(set(seed_counts)):
+        yield f"{setting}: expected increasing seed counts, one per interim analysis, such as [3, 5, 8]."
+    elif seed_counts[0] == 1:
+        yield f"{setting}: seed variance cannot be estimated from one seed. Start with at least 2, preferably 3."
+    elif (num_seeds := len(campaign.list_seeds(name))) > seed_counts[-1]:
+        yield (
+            f"{setting}: does not use all {num_seeds} listed seeds. Make {num_seeds} the last count, or list fewer "
+            f"seeds in stages.{name}.seeds."
+        )
+    if rule.noise is None and rule.noise_freedom is not None:
+        yield f"{key}.noise_freedom: has no effect without noise. Set noise, or remove it."
+    if rule.carry is not None and rule.carry < rule.top:
+        yield f"{key}.carry={rule.carry}: expected at least top ({rule.top})."
+    if rule.keys is not None:
+        yield f"{key}.keys: a race promotes whole recipes. Remove promote.keys or promote.seeds."
+
+
+def _may_be_setting(key: str) -> bool:
+    """Check whether a key is a run setting or may be an argument of a `_target_`, which composing the runs checks."""
+    return to_schema_key(key.lstrip("+")) in leaves() or key.lstrip("+").rpartition(".")[0].startswith(CUSTOM_GROUPS)
+
+
+def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
+    if axis == "runtime.seed":
+        yield f"{key}: the seed is not part of a recipe. Use seeds: {format_value(list(values))}."
+    elif axis.startswith("run."):
+        yield f"{key}: {_RUN_KEY_ERROR}"
+    elif not _may_be_setting(axis) and axis not in group_choices() and axis not in get_nullable_sections():
+        similar = suggest_keys(axis)
+        yield f"{key}: unknown setting or group {axis}. {f'Did you mean {similar}?' if similar else 'Remove it.'}"
+    if not values:
+        yield f"{key}: has no values. List them as [A, B]."
+    seen: list[Any] = []
+    for value in values:
+        if any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in seen):
+            yield f"{key}: lists {format_value(value)} twice. Remove the duplicate."
+        seen.append(value)
+
+
+def _check_overrides(key: str, overrides: tuple[str, ...]) -> Iterator[str]:
+    """Reject overrides of the settings that a campaign controls. The others are checked when the runs are composed."""
+    parsed = read_overrides(overrides)
+    for override in (*parsed.hydra, *parsed.values.values(), *parsed.choices.values()):
+        if override.key == "runtime.seed":
+            yield f"{key}: {override.text}: seeds are listed separately. Use seeds: [{override.value}]."
+        elif override.key.startswith("run."):
+            yield f"{key}: {override.text}: {_RUN_KEY_ERROR}"
+        elif override.key.startswith(("hydra/launcher", "hydra.launcher")):
+            yield f"{key}: {override.text}: select the launcher on the command line, and put its settings in resources."
+        elif override.key == "sweep" or (override.is_hydra and not is_job_setting(override.key)):
+            yield f"{key}: {override.text}: a campaign defines its sweeps with axes. Remove it."
+
+
+def _check_distinct(key: str, values: tuple[Any, ...] | None) -> Iterator[str]:
+    if values is not None and (not values or len(set(values)) < len(values)):
+        yield f"{key}={format_value(list(values))}: expected a non-empty list without duplicates."

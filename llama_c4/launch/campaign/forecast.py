@@ -1,20 +1,47 @@
-"""Predict a campaign's next stage at promotion: record its losses, and check its grid of learning rates."""
+"""Predict a campaign's next stage at promotion: record its losses, and check its grid of learning rates.
+
+Derive the size, budget and settings of the runs that `llama-c4 scaling` and campaigns predict.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any, cast
 
-from llama_c4.config.compose import load_config
+from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.paths import warnings_file
 from llama_c4.launch.campaign.plans import PlannedRun
 from llama_c4.launch.campaign.promotion import serialize_recipe
-from llama_c4.launch.campaign.targets import build_target
 from llama_c4.log import get_logger
+from llama_c4.model.accounting import num_parameters
+from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.studies.loss_table.rows import parse_positive
 from llama_c4.studies.results.run_summary import scan
-from llama_c4.studies.scaling.observations import LR_KEY, Observation, Target, assign_recipes, observe
-from llama_c4.studies.scaling.prediction import EDGE_WARNING, Prediction, check_grid, predict
+from llama_c4.studies.scaling.observations import (
+    BUDGET_KEYS,
+    LR_KEY,
+    Observation,
+    Target,
+    assign_recipes,
+    count_parameters,
+    observe,
+    select_settings,
+)
+from llama_c4.studies.scaling.prediction import (
+    EDGE_WARNING,
+    Prediction,
+    check_grid,
+    predict,
+    select_inputs,
+    select_recipes,
+)
 from llama_c4.studies.scaling.records import has_started, locate_records, write_record
 from llama_c4.studies.stats.scaling import is_close
 from llama_c4.studies.study import Study
@@ -72,3 +99,93 @@ def _check_grids(targets: Sequence[Target], predictions: Sequence[Prediction]) -
         elif prediction.lr is None and any(text.startswith(EDGE_WARNING) for text in prediction.warnings):
             warnings.append(f"{EDGE_WARNING} in an earlier stage, so this grid may miss the optimum. Widen that grid")
     return list(dict.fromkeys(warnings))
+
+
+_COUNT_KEYS = ("parameters", "tokens")
+_SHAPE_KEYS = tuple(
+    f"model.{name}"
+    for name in ("num_layers", "hidden_size", "num_heads", "num_kv_heads", "head_dim", "intermediate_size")
+)
+
+
+def build_target(config: RunConfig) -> Target:
+    """Describe a planned run. Its `recipe` is empty, because that depends on the other runs."""
+    plan = build_plan_without_schedule_checks(config)
+    settings = select_settings(flatten_keys(dataclasses.asdict(cast("Any", config))))
+    return Target(
+        recipe={},
+        parameters=count_parameters(num_parameters(config.model), settings),
+        tokens=plan.total_blocks * plan.context_length,
+        settings=settings,
+    )
+
+
+def parse_targets(arguments: Sequence[str], observations: Sequence[Observation]) -> list[Target]:
+    """Build one target per recipe from the arguments of `--predict`.
+
+    Args:
+        arguments: `parameters=N` and `tokens=D`, or overrides of the model and budget of the largest run.
+        observations: The finished runs; at least one.
+
+    Raises:
+        ConfigError: The arguments are invalid, or no run precedes the target.
+    """
+    values = {key: value for key, _, value in (argument.partition("=") for argument in arguments)}
+    if len(values) < len(arguments):
+        raise ConfigError(f"--predict {' '.join(arguments)}: a key is repeated. Give each key once.")
+    largest = max(observations, key=lambda run: (run.parameters, run.tokens))
+    is_counts = bool(values.keys() & set(_COUNT_KEYS)) or not largest.runs
+    for key, argument in zip(values, arguments, strict=True):
+        if not (key in _COUNT_KEYS if is_counts else key in BUDGET_KEYS or key.lstrip("+").split(".")[0] == "model"):
+            raise ConfigError(
+                f"--predict {argument}: expected either parameters=N and tokens=D or, for run folders, overrides of "
+                f"model, {' and '.join(BUDGET_KEYS)}."
+            )
+    counts = {key: _parse_count(key, value) for key, value in values.items()} if is_counts else {}
+
+    def resize(run: Observation) -> Target:
+        if is_counts:
+            parameters = counts.get("parameters", run.parameters)
+            tokens = counts.get("tokens", round(parameters * run.tokens / run.parameters))
+            return Target(
+                recipe=run.recipe,
+                parameters=parameters,
+                tokens=tokens,
+                settings=run.settings,
+                short_label=run.short_label,
+            )
+        target = build_target(_apply_overrides(run, arguments))
+        # The recipe is carried over; a model preset would otherwise replace its learning rate and batch size.
+        model = {key: value for key, value in target.settings.items() if key.startswith("model.")}
+        recipe = {key: model.get(key, value) for key, value in run.recipe.items()}
+        short_label = run.short_label if recipe == run.recipe else ""
+        return dataclasses.replace(target, recipe=recipe, settings={**run.settings, **model}, short_label=short_label)
+
+    size = resize(largest)
+    inputs = select_inputs(observations, size.parameters, size.tokens)
+    if not inputs:
+        raise ConfigError(
+            f"--predict {' '.join(arguments)}: the target ({size.parameters:,} parameters, {size.tokens:,} tokens) "
+            f"is not larger or longer than any run. Choose a larger size or budget."
+        )
+    return list({target.label: target for target in map(resize, select_recipes(inputs))}.values())
+
+
+def _parse_count(key: str, text: str) -> int:
+    number = parse_positive(text.replace("_", ""))
+    if number is None or number < 1:
+        raise ConfigError(f"--predict {key}={text}: expected a count, such as 411616256, 4e8 or 400M.")
+    return round(number)
+
+
+def _apply_overrides(run: Observation, overrides: Sequence[str]) -> RunConfig:
+    """Compose a run's config with another model or budget. A model preset replaces the run's own dimensions."""
+    config = load_config(run.runs[0])
+    keys = {override.partition("=")[0].lstrip("+") for override in overrides}
+    if "model" not in keys and not keys & set(BUDGET_KEYS):
+        return load_config(run.runs[0], overrides)
+    replaced = keys | set(_SHAPE_KEYS if "model" in keys else ())
+    unset = [f"{key}=null" for key in BUDGET_KEYS if key not in keys] if keys & set(BUDGET_KEYS) else []
+    replaced |= set(BUDGET_KEYS if unset else ())
+    kept = [override for override in to_overrides(config) if override.partition("=")[0].lstrip("+") not in replaced]
+    return compose_config([*kept, *unset, *overrides])

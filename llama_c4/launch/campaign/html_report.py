@@ -2,16 +2,21 @@
 
 A campaign is a sequence of sweeps (stages). A configuration (`recipe` in the code) is one combination of the swept
 values, and a preset is an experiment file that reproduces a configuration.
+
+Plot a whole campaign in one figure: final loss over model size, with the promotions and the recorded predictions.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
+from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import format_count, format_duration, quote_path
+from llama_c4.config.formatting import format_compact, format_count, format_duration, quote_path
 from llama_c4.launch.campaign.driver import Campaign, open_campaign
 from llama_c4.launch.campaign.promotion import RankedRecipe
 from llama_c4.launch.campaign.race import format_risk
@@ -24,19 +29,20 @@ from llama_c4.launch.campaign.results import (
     write_results,
 )
 from llama_c4.launch.campaign.significance import StageSignificance
-from llama_c4.launch.campaign.summary_figure import render_summary_figure
 from llama_c4.launch.campaign.tables import find_best_subset_loss, format_recipe, is_promoted
-from llama_c4.storage.metrics import formatting
+from llama_c4.studies.descriptions import CAPTION
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import CAPTION
 from llama_c4.studies.report.html import write_page
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
-from llama_c4.studies.report.predictions import render_predictions, score_records
+from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
 from llama_c4.studies.report.run_details import render_metric_card
-from llama_c4.studies.report.seed_table import RANKING_COLUMNS, format_ranking_cells
+from llama_c4.studies.report.sections import RANKING_COLUMNS, format_ranking_cells, render_predictions, score_records
 from llama_c4.studies.report.study_summary import build_studies, render_study_section
 from llama_c4.studies.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
 from llama_c4.studies.run_table import sort_by_rank
+from llama_c4.studies.scaling.observations import observe
+from llama_c4.studies.scaling.prediction import Prediction
+from llama_c4.studies.study import Study
 
 LR = "optim.lr"
 LOSS_EXPLANATION = (
@@ -173,3 +179,52 @@ def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup
     )
     blocks = [element("details", element("summary", name), element("pre", text)) for name, text in presets.items()]
     return join_markup(element("h2", "Presets"), element("p.muted", caption), blocks)
+
+
+FILE_NAME = "campaign.png"
+_PREDICTION_OFFSET = 1.05
+"""Predictions are drawn this factor to the right of their size, so that they do not hide the observed losses."""
+
+
+def list_final_losses(stages: Sequence[StageResult]) -> list[tuple[int, float, bool]]:
+    """List (parameters, mean final loss, is promoted) for each ranked recipe of each stage."""
+    points = []
+    for stage in stages:
+        for ranked in stage.ranking:
+            runs = [summary for run, summary in stage.runs if summary is not None and run.recipe == ranked.recipe]
+            if ranked.rank is not None:
+                points += [
+                    (observed.parameters, observed.loss, is_promoted(ranked.recipe, stage))
+                    for observed in observe(Study.from_runs(runs))
+                    if math.isfinite(observed.loss)
+                ]
+    return points
+
+
+def render_summary_figure(
+    title: str, stages: Sequence[StageResult], predictions: Sequence[Prediction]
+) -> dict[str, bytes]:
+    """Render the figure as file name → PNG. The result is empty until a recipe has finished."""
+    from llama_c4.studies.report.plotting.render import render_custom_png  # imports matplotlib, which takes a second
+
+    if not (points := list_final_losses(stages)):
+        return {}
+    predicted = [(p.parameters, p.loss, p.interval) for p in predictions if p.loss is not None and p.interval]
+
+    def draw(axes: Any) -> None:
+        axes.set_xscale("log")
+        for promoted, label, colour in ((False, "recipe", "muted"), (True, "promoted recipe", "s0")):
+            if selected := [(size, loss) for size, loss, is_kept in points if is_kept == promoted]:
+                style = {"color": LIGHT_COLORS[colour], "fillstyle": "full" if promoted else "none"}
+                axes.plot(*zip(*selected, strict=True), "o", label=label, **style)
+        for index, (size, loss, (low, high)) in enumerate(predicted):
+            x = size * _PREDICTION_OFFSET ** (1 + index / len(predicted))
+            label = "" if index else "recorded prediction and its interval"
+            axes.errorbar(x, loss, [[loss - low], [high - loss]], fmt="_", color=LIGHT_COLORS["s1"], label=label)
+        sizes = sorted({size for size, *_ in (*points, *predicted)})
+        axes.set_xticks(sizes, [format_compact(size) for size in sizes])
+        axes.set_xticks([], minor=True)
+        axes.set(xlabel="parameters", ylabel="final validation loss (nats per token)")
+        axes.legend(framealpha=1)  # without a frame, its markers look like data
+
+    return {FILE_NAME: render_custom_png(title, draw)}

@@ -6,11 +6,11 @@ import math
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_percent
 from llama_c4.launch.campaign.paths import stage_folder
 from llama_c4.launch.campaign.plans import PlannedRun, read_plan
 from llama_c4.launch.campaign.promotion import Outcome
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.storage.metrics.formatting import format_percent
 from llama_c4.studies.results.run_summary import RunSummary, read_run
 
 

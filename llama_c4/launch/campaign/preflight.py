@@ -11,9 +11,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from llama_c4.config import formatting
 from llama_c4.config.compose import check_single_run, compose_config
 from llama_c4.config.composition.hydra_compose import compose_command
-from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.legacy_presets import apply_legacy_presets
@@ -41,7 +42,6 @@ from llama_c4.run.hydra.description import describe_job
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.storage.metrics import formatting
 from llama_c4.tools.profiling.protocol import TimingProtocol
 from llama_c4.tools.profiling.records import (
     BENCHMARKS_FILE,

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from llama_c4.config.composition.hydra_compose import compose_hydra
-from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition

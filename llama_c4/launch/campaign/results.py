@@ -4,6 +4,8 @@ A campaign is a sequence of sweeps (stages), each of which promotes its best con
 (`recipe` in the code) is one combination of the swept values, and a preset is an experiment file that reproduces it. A
 race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.
 Everything is read from the campaign's folder on demand, so results are also available while the campaign is running.
+
+Export a campaign's hyperparameters as a preset: a file for `conf/experiment`, selected with `experiment=NAME`.
 """
 
 from __future__ import annotations
@@ -12,15 +14,19 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+from llama_c4.config.compose import load_config
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
+from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import current_timestamp
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.forecast import read_warnings
 from llama_c4.launch.campaign.outcomes import build_outcome, read_summary
 from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER
 from llama_c4.launch.campaign.plans import PlannedRun, read_plan
-from llama_c4.launch.campaign.preset import format_preset
 from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
 from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.launch.campaign.select import read_selection
@@ -224,3 +230,24 @@ def build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str
             )
             presets[name] = format_preset(campaign.folder / run.config, run.overrides, comment=comment)
     return presets
+
+
+def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) -> str:
+    """Format a run's overrides, except the seed, as the YAML text of a preset.
+
+    Args:
+        config_file: The run's resolved config, from which the values of the overridden keys are read.
+        comment: The line of text at the top of the file.
+    """
+    parsed = read_overrides(overrides)
+    settings = dataclasses.asdict(cast("Any", load_config(config_file)))
+    experiments = [o.value for group, o in parsed.choices.items() if group == "experiment"]
+    choices = {group: o.parse_value() for group, o in parsed.choices.items() if group != "experiment"}
+    defaults = [*experiments, *({f"override /{group}": choice} for group, choice in choices.items())]
+    tree: dict[str, Any] = {"defaults": [*defaults, "_self_"]} if experiments else {"defaults": defaults}
+    # Sections count as keys too, because the argument of a custom class can be a mapping.
+    stored_keys = {key.rsplit(".", depth)[0] for key in flatten_keys(settings) for depth in range(key.count(".") + 1)}
+    for key in parsed.values:
+        if key != "runtime.seed":
+            set_dotted(tree, key, get_dotted(settings, to_stored_key(key, stored_keys)))
+    return f"# @package _global_\n# {comment}\n{write_tree({k: v for k, v in tree.items() if v})}"

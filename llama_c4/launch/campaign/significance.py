@@ -13,8 +13,13 @@ from typing import Any
 
 from llama_c4.launch.campaign.promotion import RankedRecipe, Recipe, serialize_recipe
 from llama_c4.storage.metrics.records import to_strict
-from llama_c4.studies.method_descriptions import describe_methods, format_interval, format_test
-from llama_c4.studies.ranking import format_seed_variance, summarize_ranking
+from llama_c4.studies.descriptions import (
+    describe_methods,
+    format_interval,
+    format_seed_variance,
+    format_test,
+    summarize_ranking,
+)
 from llama_c4.studies.results.labels import build_run_labels, disambiguate
 from llama_c4.studies.stats.t_tests import max_sd_for_significance
 from llama_c4.studies.study import RankingEntry, Study, share_noise

@@ -11,16 +11,15 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from llama_c4.config.formatting import format_count
+from llama_c4.config import formatting
+from llama_c4.config.formatting import align_columns, format_count
 from llama_c4.launch.campaign.candidates import recipe_to_overrides
 from llama_c4.launch.campaign.outcomes import build_outcome
 from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
 from llama_c4.launch.campaign.significance import StageSignificance, matches_recipe
 from llama_c4.launch.stages import SlotStatus
-from llama_c4.storage.metrics import formatting
-from llama_c4.storage.metrics.formatting import align_columns
-from llama_c4.studies.ranking import format_loss_with_ci
+from llama_c4.studies.descriptions import format_loss_with_ci
 
 
 def format_recipe(recipe: Mapping[str, Any]) -> str:

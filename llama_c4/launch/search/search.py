@@ -35,11 +35,9 @@ from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.sweep import Job
-from llama_c4.config.validation.sweep_limit import check_sweep_size
-from llama_c4.launch.search.optuna_study import reopen_study, seed_sampler
+from llama_c4.config.sweep import Job, check_sweep_size
 from llama_c4.launch.search.search_space import SearchSpace
-from llama_c4.launch.search.sweeper_config import OPTUNA_SWEEPER
+from llama_c4.launch.search.sweeper import OPTUNA_SWEEPER, reopen_study, seed_sampler
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
 from llama_c4.launch.workload import check_runs
 from llama_c4.log import get_logger

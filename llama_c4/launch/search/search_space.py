@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from hydra.core.override_parser.types import IntervalSweep, Override, RangeSweep, ValueType
 
-from llama_c4.config.composition.search_path import split_config_dirs
+from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.sweep import Job, expand_sweep, plan_jobs

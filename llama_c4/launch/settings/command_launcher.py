@@ -10,8 +10,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
-from llama_c4.config.composition.search_path import is_config_dir_arg, split_config_dirs
-from llama_c4.config.conf_files import LAUNCH_KEY, group_choices
+from llama_c4.config.conf_files import LAUNCH_KEY, group_choices, is_config_dir_arg, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields
@@ -19,7 +18,6 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.allocation import ANY_ARCHITECTURE
-from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.launcher_config import (
     LAUNCHER_GROUP,
     SelectedLauncher,
@@ -28,6 +26,7 @@ from llama_c4.launch.settings.launcher_config import (
     select_launcher,
 )
 from llama_c4.launch.settings.schema import LAUNCHER_PREFIX
+from llama_c4.launch.stages import CLUSTERS
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)

@@ -19,8 +19,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_command, is_built_in, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
-from llama_c4.config.composition.search_path import split_config_dirs
-from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir
+from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields
@@ -28,9 +27,9 @@ from llama_c4.config.formatting import format_value, reveal_confusable_character
 from llama_c4.config.overrides.parser import quote_text, read_overrides, split_top_level
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
-from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.resources import ADDITIONAL_PARAMETERS, Layer, build_resources, merge_layers, read_layer
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig
+from llama_c4.launch.stages import CLUSTERS
 
 LAUNCHER_GROUP = "hydra/launcher"
 _SUBMITIT_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"

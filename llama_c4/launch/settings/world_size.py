@@ -19,7 +19,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.config.world import assume_world_size, read_rank_info
-from llama_c4.launch.local_gpus import list_visible_gpus
+from llama_c4.launch.allocation import list_visible_gpus
 from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, TOTAL_GPUS, TOTAL_TASKS, LaunchConfig, warn_about_idle_gpus
 from llama_c4.launch.slurm.environment import adopt_gpu_variables
 from llama_c4.log import get_logger

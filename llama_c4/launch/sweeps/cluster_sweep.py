@@ -21,12 +21,11 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.sweep import Job
-from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
 from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.stages import TRAIN_CALL, SlotStatus, Stage
+from llama_c4.launch.stages import TRAIN_CALL, SlotStatus, Stage, load_cluster
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.launch.sweeps.submitted_runs import (
     SWEEP_STAGE_NAME,

@@ -15,18 +15,17 @@ from pathlib import Path
 from statistics import median
 from typing import Literal, Protocol
 
+from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.formatting import format_count, format_duration
+from llama_c4.config.formatting import align_columns, format_count, format_duration
 from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.launch.local_gpus import list_visible_gpus
+from llama_c4.launch.allocation import list_visible_gpus
 from llama_c4.launch.settings.world_size import set_world_size
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.disk_space import estimate_disk_bytes, estimate_recovery_bytes
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
-from llama_c4.storage.metrics import formatting
-from llama_c4.storage.metrics.formatting import align_columns
 from llama_c4.studies.results.run_summary import scan
 
 Device = Literal["cpu", "cuda"]

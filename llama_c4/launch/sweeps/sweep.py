@@ -24,15 +24,14 @@ from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
-from llama_c4.launch.search.sweeper_config import BASIC_SWEEPER, check_same_sweeper, check_sweeper
+from llama_c4.launch.search.sweeper import BASIC_SWEEPER, check_same_sweeper, check_sweeper
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.schema import LaunchConfig, split_launch
 from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
 from llama_c4.launch.stages import TRAIN_CALL, Stage
-from llama_c4.launch.sweeps.basic_sweep import Train, run_basic_sweep
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import format_forecast
-from llama_c4.launch.sweeps.packed_sweep import run_packed_sweep
+from llama_c4.launch.sweeps.in_process import Train, run_basic_sweep, run_packed_sweep
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
 from llama_c4.launch.sweeps.submitted_runs import SWEEP_STAGE_NAME
 from llama_c4.launch.sweeps.trunk_plan import find_queued_trunks, order_in_waves, plan_trunks

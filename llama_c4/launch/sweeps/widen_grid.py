@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from llama_c4.config import formatting
 from llama_c4.config.compose import read_widen
 from llama_c4.config.conf_files import WIDEN_KEY
 from llama_c4.config.errors import ConfigError
@@ -15,7 +16,6 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.log import get_logger
-from llama_c4.storage.metrics import formatting
 from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.optima_output import format_optimum
 from llama_c4.studies.results.final_losses import get_final_loss

@@ -19,12 +19,11 @@ from torch import Tensor
 from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
-from llama_c4.model.ops.attention import CausalAttention
-from llama_c4.model.ops.attention_masks import find_earliest_keys, find_segment_starts
+from llama_c4.model.ops.attention import CausalAttention, find_earliest_keys, find_segment_starts
 from llama_c4.model.ops.flex_attention import build_block_mask
+from llama_c4.model.ops.fused import apply_interleaved_rope
 from llama_c4.model.ops.linear import linear
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
-from llama_c4.model.rope import apply_interleaved_rope
 from llama_c4.model.speedrun.layout import ATTENTION_LAYERS, NUM_HEADS, head_sizes
 
 NORM_EPS = 2.0**-23

@@ -28,7 +28,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.run.sources.read import read_source
 from llama_c4.run.sources.rules import check_source_fits
-from llama_c4.storage.checkpoint.origin import ORIGIN_FILE, Origin, SourceKind, find_runs_from
+from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, SourceKind, find_runs_from
 from llama_c4.storage.checkpoint.paths import list_checkpoints
 
 _BRANCH_GROUPS = (

@@ -20,8 +20,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_same_ids
-from llama_c4.data.tokenization.prompt_encoder import PromptEncoder
-from llama_c4.data.tokenization.tokenizer import Tokenizer
+from llama_c4.data.tokenization.tokenizer import PromptEncoder, Tokenizer
 from llama_c4.log import get_logger
 from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import LanguageModel
@@ -33,9 +32,8 @@ from llama_c4.run.loading.stored_model import resolve_stored_model
 from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.process_state import restore_process_state
-from llama_c4.storage.checkpoint.conventions import Conventions
-from llama_c4.storage.checkpoint.huggingface import read_weights_file
-from llama_c4.storage.checkpoint.huggingface_weights import LazyWeights
+from llama_c4.storage.checkpoint.huggingface import LazyWeights, read_weights_file
+from llama_c4.storage.checkpoint.json_records import Conventions
 from llama_c4.storage.checkpoint.paths import (
     TOKENIZER_FILE,
     WEIGHTS_FILE,
@@ -44,8 +42,7 @@ from llama_c4.storage.checkpoint.paths import (
     find_standalone_weights,
 )
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_weights
-from llama_c4.storage.metrics.readers import read_lines
-from llama_c4.storage.metrics.records import FIELDS_BY_KIND
+from llama_c4.storage.metrics.records import FIELDS_BY_KIND, read_lines
 from llama_c4.trainer.evaluation.text import compute_text_loss, generate_text
 
 logger = get_logger(__name__)

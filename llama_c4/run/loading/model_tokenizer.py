@@ -26,7 +26,7 @@ from llama_c4.runtime.atomic_io import format_strict_json
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, find_run_folder
 from llama_c4.storage.checkpoint.run_folder import ENVIRONMENT_FILE
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
-from llama_c4.storage.metrics.readers import read_json
+from llama_c4.storage.metrics.records import read_json
 
 GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
 GPT2_END_OF_TEXT = 50256

@@ -20,8 +20,13 @@ from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.source import PretrainedModel, find_model_files, find_pretrained
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import read_tree
-from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE, Conventions, collect_conventions, read_conventions
-from llama_c4.storage.checkpoint.huggingface_weights import LazyWeights
+from llama_c4.storage.checkpoint.huggingface import LazyWeights
+from llama_c4.storage.checkpoint.json_records import (
+    CONVENTIONS_FILE,
+    Conventions,
+    collect_conventions,
+    read_conventions,
+)
 from llama_c4.storage.checkpoint.paths import (
     CONFIG_FILE,
     STATE_FILE,

@@ -37,8 +37,8 @@ from llama_c4.runtime.user_code.record import (
     get_copy_folder,
     read_copy,
     read_versions,
+    register_recorded_package,
 )
-from llama_c4.runtime.user_code.recorded_import import register_recorded_package
 from llama_c4.runtime.user_code.running_source import read_module_file
 from llama_c4.runtime.user_code.snapshot import list_section_targets, take_section_snapshots
 from llama_c4.runtime.user_code.syntax import hash_source, parse_source, resolve_import, walk_scope

@@ -29,7 +29,7 @@ from llama_c4.storage.checkpoint.paths import (
     list_steps,
 )
 from llama_c4.studies.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
-from llama_c4.studies.published.readers.files import RECORDS_FILE
+from llama_c4.studies.published.readers.foreign_run import RECORDS_FILE
 from llama_c4.studies.results.run_summary import find_run_folders
 
 logger = get_logger(__name__)

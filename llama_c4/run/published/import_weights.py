@@ -24,7 +24,7 @@ from llama_c4.storage.checkpoint.huggingface import read_weights_file
 from llama_c4.storage.checkpoint.paths import get_final_path
 from llama_c4.storage.checkpoint.rebuild_weights import remove_padding
 from llama_c4.studies.published.linked_folder import is_foreign
-from llama_c4.studies.published.readers.files import RunFiles
+from llama_c4.studies.published.readers.foreign_run import RunFiles
 from llama_c4.studies.published.readers.nanogpt_fullbatch import check_architecture
 
 FOREIGN_OVERRIDES = ["experiment=speedrun_full_batch"]

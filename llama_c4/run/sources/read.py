@@ -26,7 +26,7 @@ from llama_c4.run.loading.inference import read_model
 from llama_c4.run.loading.pretrained import PretrainedWeights
 from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.storage.checkpoint.format import read_checkpoint
-from llama_c4.storage.checkpoint.origin import Origin, SourceKind, read_origin
+from llama_c4.storage.checkpoint.json_records import Origin, SourceKind, read_origin
 from llama_c4.storage.checkpoint.paths import STATE_FILE, TOKENIZER_FILE, find_run_folder
 from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights

@@ -15,7 +15,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
 from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, LlamaConfig, ModelConfig, RunConfig
 from llama_c4.run.estimate import build_plan_without_schedule_checks
-from llama_c4.storage.checkpoint.origin import Origin
+from llama_c4.storage.checkpoint.json_records import Origin
 from llama_c4.training_plan import TrainingPlan
 
 _FREE_MODEL_FIELDS = (

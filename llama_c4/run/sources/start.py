@@ -1,6 +1,8 @@
 """Put a new run into the state of its source.
 
 The run then saves this state as its first recovery checkpoint, so it never needs the source again.
+
+Detect a branch that undoes its parent's learning-rate decay.
 """
 
 from __future__ import annotations
@@ -16,33 +18,30 @@ from torch import Tensor
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError, UserError
 from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.pretrained.tokenizer_files import read_tokens
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.data.tokenization.prompt_encoder import PromptEncoder
-from llama_c4.data.tokenization.same_ids import find_id_difference
-from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.data.tokenization.tokenizer import PromptEncoder, find_id_difference, load_cached_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.optim.group_lrs import LR_FACTOR
-from llama_c4.optim.lr_schedule import max_tokens_for_extension
+from llama_c4.optim.lr_schedule import build_lr_function, max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.estimate import build_run_plan, is_mid_round
+from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan, is_mid_round
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
 from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions
 from llama_c4.run.probes import Trainable
-from llama_c4.run.sources.lr_jump import describe_lr_jump
 from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
-from llama_c4.storage.checkpoint.conventions import Conventions
 from llama_c4.storage.checkpoint.header import BUDGET_KEYS
-from llama_c4.storage.checkpoint.origin import find_runs_from, get_source
-from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
+from llama_c4.storage.checkpoint.json_records import Conventions, find_runs_from, get_source
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TRUNK_FILE
 from llama_c4.storage.checkpoint.weights import StoredWeights
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.optimizer_step import SingleModelEngine
-from llama_c4.training_plan import Progress
+from llama_c4.training_plan import Progress, TrainingPlan
 
 logger = get_logger(__name__)
 
@@ -253,3 +252,30 @@ def _list_changed_options(
                 f"{changes[key]}: the optimizer has no group option or attribute {name}, so loading its state might "
                 "undo the change. Revert it, or use training.init_from to take only the weights."
             )
+
+
+_MIN_JUMP = 1.05
+"""The smallest ratio of two consecutive learning rates that is reported."""
+
+
+def describe_lr_jump(config: RunConfig, plan: TrainingPlan, source: Source) -> Iterator[str]:
+    """Yield a warning if the parent's learning rate has decayed and the branch's schedule raises it again."""
+    parent, origin = source.config, source.origin
+    if origin.update == 0 or isinstance(parent.lr_schedule, CustomScheduleConfig):  # a stored config never runs code
+        return
+    parent_plan = build_plan_without_schedule_checks(parent)
+    parent_lr = build_lr_function(parent.optim, parent.lr_schedule, parent_plan)
+    old = parent_lr(parent_plan.update(origin.update - 1))
+    new = build_lr_function(config.optim, config.lr_schedule, plan)(plan.update(find_branch_update(plan, origin)))
+    # A higher optim.lr alone is deliberate, so the fraction of the peak must rise too.
+    old_peak, new_peak = get_reference_lr(parent.optim), get_reference_lr(config.optim)
+    if new <= _MIN_JUMP * old or new * old_peak <= _MIN_JUMP * old * new_peak:
+        return
+    if not any(parent_lr(parent_plan.update(index)) > old for index in reversed(range(origin.update))):
+        return
+    trunk = None if origin.path is None else Path(origin.path) / TRUNK_FILE
+    earlier = f"training.branch_from={trunk}" if trunk and trunk.is_file() else "an epoch checkpoint, if there is one"
+    yield (
+        f"warning: the parent's learning rate has already decayed, so it jumps from {old:.3g} to {new:.3g} at the "
+        f"branch point. To start before the decay, use {earlier}"
+    )

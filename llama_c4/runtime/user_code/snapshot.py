@@ -17,9 +17,8 @@ from typing import Any
 from llama_c4.config.instantiate import TARGET_KEY, list_nested_targets
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger, log_once
-from llama_c4.runtime.user_code.computed_imports import find_user_module, list_computed_imports
 from llama_c4.runtime.user_code.main_module import MAIN, extract_definition
-from llama_c4.runtime.user_code.modules import find_modules
+from llama_c4.runtime.user_code.modules import find_modules, find_user_module, list_computed_imports
 from llama_c4.runtime.user_code.running_source import read_running_source
 from llama_c4.runtime.user_code.syntax import hash_source, list_imports
 

@@ -2,28 +2,42 @@
 
 llama_c4 and transformers both use the half-split RoPE layout, so no matrix needs permuting. A Hugging Face export
 contains config.json, model.safetensors, generation_config.json and, optionally, the tokenizer and the run's config.
+
+Translate a llama_c4 model config to the config.json of transformers' Llama, or of Qwen3 if it has QK-norm.
+
+transformers 4 reads `rope_theta` and transformers 5 reads `rope_parameters`, so both are written.
+
+Read the weights of a model in the transformers format one tensor at a time, so that loading needs little memory.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from safetensors import SafetensorError
+import torch
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from llama_c4.config.architecture import INIT_FIELDS, get_head_size, get_num_kv_heads
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.fields import get_legacy_defaults
+from llama_c4.config.formatting import format_value
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, RopeScalingConfig, SpeedrunConfig
 from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, parse
+from llama_c4.log import get_logger
 from llama_c4.model.accounting import get_parameter_shapes
 from llama_c4.model.speedrun.layout import parameter_shapes
 from llama_c4.runtime.atomic_io import atomic_folder, format_strict_json, sync_file
-from llama_c4.storage.checkpoint.huggingface_config import build_hf_config, list_unsupported_settings
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE
+
+logger = get_logger(__name__)
 
 WEIGHTS_FILE = "model.safetensors"
 EMBEDDING_NAME = {"embedding.weight": "model.embed_tokens.weight"}
@@ -213,3 +227,162 @@ def _build_tokenizer_config(config: LlamaConfig, eos_token: str | None) -> dict[
 
 def _write_json(path: Path, value: dict[str, Any]) -> None:
     path.write_text(format_strict_json(value), encoding="utf-8")
+
+
+# Document masking (`document_end`) gives the same logits if each input is a single document.
+_EXPORTED_OPTIONS = ("document_end", "num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling")
+
+
+def build_hf_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict[str, Any]:
+    """Build the content of config.json, with an explicit value for every field that affects the logits.
+
+    Args:
+        dtype: The torch name of the weights' dtype, such as `float32`.
+        eos_id: The EOS token id, which is also used as BOS. None if there is no such token.
+    """
+    scaling = None if config.rope_scaling is None else _build_rope_scaling(config.rope_scaling)
+    return {
+        "architectures": ["Qwen3ForCausalLM" if config.qk_norm else "LlamaForCausalLM"],
+        "model_type": "qwen3" if config.qk_norm else "llama",
+        "vocab_size": config.vocab_size,
+        "hidden_size": config.hidden_size,
+        "intermediate_size": config.intermediate_size,
+        "num_hidden_layers": config.num_layers,
+        "num_attention_heads": config.num_heads,
+        "num_key_value_heads": get_num_kv_heads(config),
+        "head_dim": get_head_size(config),
+        "max_position_embeddings": config.context_length,
+        "rms_norm_eps": config.norm_eps,
+        "rope_theta": config.rope_theta,
+        "rope_scaling": scaling,
+        "rope_parameters": {"rope_type": "default", "rope_theta": config.rope_theta, **(scaling or {})},
+        "initializer_range": config.init_std,
+        "tie_word_embeddings": config.tie_embeddings,
+        "hidden_act": "silu",
+        "attention_bias": False,
+        "mlp_bias": False,
+        "attention_dropout": 0.0,
+        "use_cache": True,
+        "bos_token_id": eos_id,
+        "eos_token_id": eos_id,
+        "pad_token_id": None,
+        "dtype": dtype,
+        "torch_dtype": dtype,
+    }
+
+
+def _build_rope_scaling(scaling: RopeScalingConfig) -> dict[str, Any]:
+    fields = {
+        "rope_type": scaling.type,
+        "factor": scaling.factor,
+        "low_freq_factor": scaling.low_freq_factor,
+        "high_freq_factor": scaling.high_freq_factor,
+        "original_max_position_embeddings": scaling.original_context_length,
+    }
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def list_unsupported_settings(config: LlamaConfig) -> list[str]:
+    """List the enabled architecture options that change the logits and that transformers' Llama does not have."""
+    defaults = {
+        key.removeprefix("model."): default
+        for key, default in get_legacy_defaults().items()  # values from before each option existed, i.e. a plain Llama
+        if key.startswith("model.") and key.removeprefix("model.") not in INIT_FIELDS
+    }
+    values = {name: getattr(config, name) for name in defaults if name.partition(".")[0] not in _EXPORTED_OPTIONS}
+    unsupported = [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]
+    if config.hidden_size % config.num_heads and not config.qk_norm:
+        unsupported.append(f"model.num_heads={config.num_heads}, which does not divide model.hidden_size")
+    return unsupported
+
+
+_FLOAT_TYPES = ("F32", "BF16", "F16", "F64")
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_ROPE_BUFFER = re.compile(r"model\.(layers\.\d+\.self_attn\.)?rotary_emb\.inv_freq")
+
+
+class LazyWeights(Mapping[str, Tensor]):
+    """A state dict with llama_c4's names, whose tensors are read from safetensors files on each access.
+
+    Half-precision tensors are converted to float32. Construction verifies that the files hold exactly the model's
+    tensors. Stored RoPE frequencies must agree with the model.
+
+    Args:
+        files: The safetensors files.
+        config: The model that the files must match.
+        source: The model's name in messages.
+    Attributes:
+        config: The model that the files hold. As in transformers 5, a head that differs from the embedding is untied.
+    Raises:
+        CheckpointError: A file is corrupt, or a tensor is missing, unexpected, quantized or of the wrong shape.
+    """
+
+    def __init__(self, files: Sequence[Path], config: LlamaConfig, *, source: str) -> None:
+        self._files: dict[str, Path] = {}
+        shapes = {}
+        for file in files:
+            with _open(file) as content:
+                for name in content.keys():  # noqa: SIM118 - not a dict
+                    if name in self._files:
+                        raise CheckpointError(f"{source}: {name} is in both {self._files[name].name} and {file.name}")
+                    tensor = content.get_slice(name)
+                    if tensor.get_dtype() not in _FLOAT_TYPES:
+                        raise CheckpointError(
+                            f"{source}: {name} has dtype {tensor.get_dtype()}; expected {', '.join(_FLOAT_TYPES)}. "
+                            "Quantized weights are not supported; use the unquantized model."
+                        )
+                    self._files[name], shapes[name] = file, tuple(tensor.get_shape())
+        self._stored_names = map_to_hf_names(config)
+        if config.tie_embeddings and _HEAD in shapes:
+            if _EMBEDDING not in shapes:  # either name of a tied pair may be the one that was saved
+                self._stored_names["embedding.weight"] = _HEAD
+            elif torch.equal(self._read(_HEAD), self._read(_EMBEDDING)):
+                del shapes[_HEAD]
+            else:
+                logger.warning(
+                    f"{source}: config.json has tie_word_embeddings=true, but {_HEAD} differs from {_EMBEDDING}, so "
+                    "they are not tied. Set it to false to silence this warning."
+                )
+                config = replace(cast("Any", config), tie_embeddings=False)
+                self._stored_names = map_to_hf_names(config)
+        self.config = config
+        for name in list(filter(_ROPE_BUFFER.fullmatch, shapes)):  # saved by old versions of transformers
+            if not _are_rope_frequencies(self._read(name), config):
+                raise CheckpointError(f"{source}: {name} contradicts rope_theta={config.rope_theta} in config.json.")
+            del shapes[name]
+        native_names = {stored: name for name, stored in self._stored_names.items()}
+        check_shapes({native_names.get(name, name): shape for name, shape in shapes.items()}, config, source=source)
+
+    def __getitem__(self, name: str) -> Tensor:
+        stored_name = self._stored_names[name]
+        return self._read(stored_name if stored_name in self._files else name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._stored_names)
+
+    def __len__(self) -> int:
+        return len(self._stored_names)
+
+    def _read(self, stored_name: str) -> Tensor:
+        # The file is memory-mapped. Copying the tensor and closing the file releases the pages that were read.
+        with _open(self._files[stored_name]) as content:
+            tensor: Tensor = content.get_tensor(stored_name)
+            return tensor.to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
+
+
+@contextmanager
+def _open(file: Path) -> Iterator[Any]:
+    try:
+        with safe_open(file, framework="pt") as content:
+            yield content
+    except (OSError, SafetensorError) as error:
+        raise CheckpointError(
+            f"{file} cannot be read as safetensors ({error}). If it is truncated or a Git LFS pointer, delete "
+            f"{file.resolve() if file.is_symlink() else 'it'} and copy or download it again."
+        ) from error
+
+
+def _are_rope_frequencies(stored: Tensor, config: LlamaConfig) -> bool:
+    head_size = get_head_size(config)
+    expected = config.rope_theta ** -(torch.arange(0, head_size, 2, dtype=stored.dtype) / head_size)
+    return stored.shape == expected.shape and torch.allclose(stored, expected, rtol=1e-2, atol=1e-7)  # half precision

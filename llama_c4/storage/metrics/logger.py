@@ -2,16 +2,20 @@
 
 The journal is the run's `metrics.jsonl`, and `targets` is a count of (predicted) tokens. An attempt is one execution of
 a run; each resume starts a new attempt.
+
+Track the best loss of the periodic evaluations, which use a subset of the validation split.
+
+Sum a run's communication over its updates and attempts.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from llama_c4.storage.metrics.best_validation import BestTracker
-from llama_c4.storage.metrics.communication_totals import CommunicationTotals
+from llama_c4.runtime.distributed.communication import Communication
 from llama_c4.storage.metrics.records import (
     VALIDATION_KINDS,
     Record,
@@ -290,3 +294,75 @@ class RunLogger:
 
 def _compute_throughput(num_tokens: int, seconds: float) -> float | None:
     return num_tokens / seconds if seconds > 0 else None
+
+
+class BestTracker:
+    """Tracks the validation record with the lowest finite loss. The earlier record wins a tie.
+
+    Attributes:
+        record: The best record so far, or None.
+    """
+
+    def __init__(self) -> None:
+        self.record: dict[str, Any] | None = None
+
+    def update(self, record: Record) -> bool:
+        """Compare a record with the best so far, and return True if it is the new best."""
+        loss = record["loss"]
+        # Every comparison with NaN is false, so check finiteness first.
+        if loss is None or not math.isfinite(loss):
+            return False
+        if self.record is not None and loss >= self.record["loss"]:
+            return False
+        self.record = dict(record)
+        return True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the best record, for a checkpoint."""
+        return {"record": self.record}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the output of `state_dict`."""
+        self.record = state["record"]
+
+
+class CommunicationTotals:
+    """Cumulative bytes sent per worker and waiting time. A run that has never communicated has no fields."""
+
+    def __init__(self) -> None:
+        self._bytes_sent, self._wait_seconds, self._has_communicated, self._is_known = 0.0, 0.0, False, True
+        self._latest: Communication | None = None
+
+    def add(self, communication: Communication | None) -> None:
+        """Add one update, without host synchronization."""
+        if communication is not None:
+            self._bytes_sent += communication.bytes_sent
+            self._latest, self._has_communicated = communication, True
+
+    def get_volume(self) -> dict[str, int]:
+        """Return the record field `bytes_sent`, if the run has it."""
+        return {"bytes_sent": round(self._bytes_sent)} if self._has_communicated and self._is_known else {}
+
+    def fetch_fields(self) -> dict[str, float]:
+        """Return the record fields `bytes_sent` and `wait_seconds`, if the run has them. May wait for the device."""
+        if self._latest is not None:
+            self._wait_seconds += self._latest.pop_wait_seconds()
+        return {**volume, "wait_seconds": self._wait_seconds} if (volume := self.get_volume()) else {}
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """Return the totals, or None if they are unknown."""
+        self.fetch_fields()
+        totals = {"bytes_sent": self._bytes_sent, "wait_seconds": self._wait_seconds, "any": self._has_communicated}
+        return totals if self._is_known else None
+
+    def load_state_dict(self, state: dict[str, Any] | None, *, with_time: bool = True) -> None:
+        """Restore the totals.
+
+        Args:
+            state: None for a checkpoint without totals. The run then reports none, because they would be too low.
+            with_time: False for a branch, whose times start at zero.
+        """
+        self._is_known = state is not None
+        if state is not None:
+            self._bytes_sent, self._has_communicated = state["bytes_sent"], state["any"]
+            self._wait_seconds = state["wait_seconds"] if with_time else 0.0

@@ -2,14 +2,26 @@
 
 `docs/runs.md` gives the meaning and unit of each field. Strict JSON cannot represent non-finite numbers, so they are
 written as null, with a sibling "<field>_nonfinite" whose value is "nan", "inf" or "-inf".
+
+Read the files of a run folder, collecting errors with their file and line instead of raising them.
+
+Each reader appends to a list of error messages. A partial last JSONL line, which a crash can leave, is not an error.
+
+Select the scalar metrics that W&B and TensorBoard receive, and read a run's logged records.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
+
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.formatting import format_count
+from llama_c4.config.yaml_io import read_tree
 
 Record = Mapping[str, Any]
 
@@ -141,3 +153,116 @@ def _reject_constant(constant: str) -> float:
 # Reading a sweep parses hundreds of thousands of lines, so the decoder is reused.
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant)
 _NONFINITE_SUFFIX_BYTES = NONFINITE_SUFFIX.encode()
+
+
+_MAX_ERRORS_PER_FILE = 5
+# Fields that must be numeric in every file, because tables and figures do arithmetic on them.
+_NUMERIC_FIELDS = {
+    *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
+    *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
+    *("num_parameters", "parameters", "non_embedding_parameters", "bytes_sent", "wait_seconds"),
+}
+
+
+def read_settings(path: Path, errors: list[str]) -> dict[str, Any]:
+    """Read a config.yaml as dotted key → value, in file order. Returns an empty dict if it is corrupt."""
+    try:
+        return flatten_keys(read_tree(path))
+    except ConfigError as error:
+        errors += error.messages
+        return {}
+
+
+def read_json(path: Path, errors: list[str]) -> Record:
+    """Read a JSON object. Returns an empty dict if the file is missing or corrupt."""
+    if not path.exists():
+        return {}
+    try:
+        return _parse_record(path.read_bytes())
+    except ValueError as error:
+        errors.append(f"{path}: {error}")
+        return {}
+
+
+def read_lines(path: Path, errors: list[str]) -> tuple[Record, ...]:
+    """Read all records of a JSONL file; see `iter_lines`."""
+    return tuple(iter_lines(path, errors))
+
+
+def iter_lines(path: Path, errors: list[str]) -> Iterator[Record]:
+    """Yield the records of a JSONL file. A last line without a newline may still be incomplete, so it is ignored."""
+    if not path.exists():
+        return
+    num_errors = 0
+    with path.open("rb") as file:
+        for number, line in enumerate(file, start=1):
+            if not line.endswith(b"\n"):
+                break
+            try:
+                yield _parse_record(line[:-1])
+            except ValueError as error:
+                num_errors += 1
+                errors += [f"{path}, line {number}: {error}"] if num_errors <= _MAX_ERRORS_PER_FILE else []
+    if num_errors > _MAX_ERRORS_PER_FILE:
+        errors.append(f"{path}: {format_count(num_errors - _MAX_ERRORS_PER_FILE, 'more corrupt line')}")
+
+
+def _parse_record(text: bytes) -> Record:
+    """Parse a strict JSON object and restore its non-finite numbers. Raises ValueError if it is invalid."""
+    try:
+        record = from_line(text)
+    except UnicodeDecodeError as error:
+        raise ValueError(f"not UTF-8 text (byte {error.start})") from error
+    except json.JSONDecodeError as error:
+        raise ValueError(f"not JSON ({error.msg} at column {error.colno})") from error
+    for key, value in record.items():
+        if key in _NUMERIC_FIELDS and not isinstance(value, (int, float, type(None))):
+            raise ValueError(f"{key} is {value!r}, not a number")
+    return record
+
+
+LAYER_GRADIENT_NORMS = "norm/grad/"
+"""Prefix of the only per-layer statistic that W&B and TensorBoard receive. The others would add hundreds of charts."""
+
+
+def select_scalars(record: Record) -> dict[str, float]:
+    """Return the numeric fields of a record, under names such as `train/loss` (the record's kind, then the field)."""
+    return {
+        f"{record['kind']}/{key}": value
+        for key, value in record.items()
+        if key != "update"
+        and isinstance(value, (int, float))
+        and (key.count("/") < 2 or key.startswith(LAYER_GRADIENT_NORMS) or record["kind"] not in BUILT_IN_KINDS)
+    }
+
+
+def read_history(run_dir: Path) -> list[Record]:
+    """Read a run's records, including training-dynamics measurements, in the order in which they were logged.
+
+    Raises:
+        CheckpointError: metrics.jsonl is missing, or a line is corrupt.
+    """
+    records = _read_records(run_dir / "metrics.jsonl")
+    if not (dynamics := run_dir / "dynamics" / "scalars.jsonl").exists():
+        return records
+    # Records of the same optimizer step are ordered: training, dynamics, then evaluation.
+    return sorted(
+        [*records, *_read_records(dynamics)],
+        key=lambda record: (record.get("update", 0), record["kind"] != "train", record["kind"] != "dynamics"),
+    )
+
+
+def _read_records(path: Path) -> list[Record]:
+    try:
+        lines = path.read_bytes().split(b"\n")
+    except OSError as error:
+        raise CheckpointError(
+            f"{path} cannot be read ({error.strerror}). Expected a run folder with records."
+        ) from error
+    records: list[Record] = []
+    for number, line in enumerate(lines[:-1], start=1):  # text after the last newline is still being written
+        try:
+            records.append(from_line(line))
+        except ValueError as error:
+            raise CheckpointError(f"{path}, line {number}: {error}") from error
+    return records

@@ -15,8 +15,7 @@ from pathlib import Path
 from tensorboard.compat.proto.event_pb2 import Event, SessionLog
 from tensorboard.summary.writer.record_writer import RecordWriter
 
-from llama_c4.storage.metrics.records import Record
-from llama_c4.storage.metrics.scalars import read_history, select_scalars
+from llama_c4.storage.metrics.records import Record, read_history, select_scalars
 
 FILE_PREFIX = "events.out.tfevents."
 FILE_SUFFIX = ".llama_c4"

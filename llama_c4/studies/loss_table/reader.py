@@ -13,8 +13,7 @@ from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.parsing import Row, build_size_error, read_rows
 from llama_c4.studies.loss_table.recipes import identify_runs, normalize_number, read_column
 from llama_c4.studies.loss_table.rows import EMPTY_CELLS, list_rows, parse_number, parse_positive, select_runs
-from llama_c4.studies.results.corpus import is_corpus_key
-from llama_c4.studies.results.final_losses import Recipe
+from llama_c4.studies.results.final_losses import Recipe, is_corpus_key
 from llama_c4.studies.results.labels import join_label, parse_label
 
 

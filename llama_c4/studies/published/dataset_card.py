@@ -9,7 +9,7 @@ from pathlib import Path
 import yaml
 
 from llama_c4.config.formatting import escape_markdown
-from llama_c4.storage.metrics.readers import read_lines
+from llama_c4.storage.metrics.records import read_lines
 
 LOSS_DESCRIPTIONS = {
     "train": "training, mean over the last logging window",

@@ -27,8 +27,7 @@ from safetensors.torch import save
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.user_code.record import read_code_files
-from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
-from llama_c4.storage.checkpoint.origin import ORIGIN_FILE
+from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, ORIGIN_FILE
 from llama_c4.storage.checkpoint.paths import (
     ANALYSIS_FOLDER,
     CHECKSUMS_FILE,

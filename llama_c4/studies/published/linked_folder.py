@@ -3,6 +3,8 @@
 A published run is a dataset export (see `studies/published/layout.py`) or the run folder of another program, which
 `published/readers/` translates. Commands store their results in the linked folder; the published folder is never
 modified. Does not import torch.
+
+Recognize the format of another program's run folder by its keys.
 """
 
 from __future__ import annotations
@@ -17,8 +19,7 @@ from pathlib import Path
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.runtime.atomic_io import explain_write_errors, format_strict_json
 from llama_c4.runtime.user_code.record import CODE_FOLDER
-from llama_c4.storage.checkpoint.conventions import CONVENTIONS_FILE
-from llama_c4.storage.checkpoint.origin import ORIGIN_FILE
+from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, ORIGIN_FILE
 from llama_c4.storage.checkpoint.paths import (
     ANALYSIS_FOLDER,
     CHECKPOINTS_FOLDER,
@@ -37,14 +38,14 @@ from llama_c4.storage.checkpoint.paths import (
     get_final_path,
     list_steps,
 )
-from llama_c4.storage.metrics.readers import read_json
-from llama_c4.storage.metrics.records import to_line
-from llama_c4.studies.published.readers.detect import read_foreign_run
-from llama_c4.studies.published.readers.files import (
+from llama_c4.storage.metrics.records import read_json, to_line
+from llama_c4.studies.published.readers import generic, nanogpt_fullbatch, tiny_llm
+from llama_c4.studies.published.readers.foreign_run import (
     ENVIRONMENT_FILE,
     RECORDS_FILE,
     RESULT_FILE,
     SETTINGS_FILE,
+    ForeignRun,
     RunFiles,
 )
 from llama_c4.studies.published.readers.tiny_llm import RESOLVED_FILE
@@ -176,3 +177,12 @@ def _translate(published: Path, folder: Path) -> None:
         (STATUS_FILE, [status]),
     ):
         _write_atomically(folder / name, b"".join(map(to_line, records)), published=published)
+
+
+def read_foreign_run(files: RunFiles) -> ForeignRun:
+    """Translate a run with the reader for its format. Corrupt input is skipped and listed in `files.errors`."""
+    if nanogpt_fullbatch.matches(files):
+        return nanogpt_fullbatch.read(files)
+    if tiny_llm.matches(files):
+        return tiny_llm.read(files)
+    return generic.read(files)

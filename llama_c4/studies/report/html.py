@@ -7,16 +7,15 @@ from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
 
+from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
-from llama_c4.storage.metrics import formatting
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup
 from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.report.plotting.grouping import Line, build_lines, select_plotted_runs
+from llama_c4.studies.report.plotting.curves import Line, build_lines, select_plotted_runs
 from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
 from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout, Plot
-from llama_c4.studies.report.predictions import render_predictions, score_records
 from llama_c4.studies.report.run_details import (
     render_legend_key,
     render_metric_cards,
@@ -24,12 +23,16 @@ from llama_c4.studies.report.run_details import (
     render_runs_table,
     render_state_badge,
 )
-from llama_c4.studies.report.samples import render_samples
-from llama_c4.studies.report.seed_table import render_seed_table
+from llama_c4.studies.report.sections import (
+    render_predictions,
+    render_samples,
+    render_seed_table,
+    render_task_table,
+    score_records,
+)
 from llama_c4.studies.report.study_summary import build_studies, render_study_section
-from llama_c4.studies.report.task_table import render_task_table
-from llama_c4.studies.results.corpus import group_by_corpus
 from llama_c4.studies.results.dynamics_records import load_dynamics
+from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.run_summary import RunSummary, read_folders
 from llama_c4.studies.run_table import sort_by_rank
 

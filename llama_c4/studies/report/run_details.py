@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config import formatting
 from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
@@ -19,7 +20,6 @@ from llama_c4.config.fields import leaves, to_schema_key
 from llama_c4.config.formatting import format_duration
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
-from llama_c4.storage.metrics import formatting
 from llama_c4.studies.published.linked_folder import is_foreign
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
 from llama_c4.studies.report.plotting.palette import get_line_style

@@ -15,28 +15,28 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from llama_c4.config import formatting
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import escape_markdown, format_count, format_duration, quote_path
-from llama_c4.storage.metrics import formatting
 from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.method_descriptions import (
+from llama_c4.studies.descriptions import (
     TEST_COLUMNS,
+    advise_on_contender,
     build_contrast_cells,
     describe_methods,
     describe_noise,
     describe_power,
     format_interval,
+    format_list,
 )
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import advise_on_contender, format_list
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
-from llama_c4.studies.report.predictions import format_predictions, score_records
-from llama_c4.studies.results.corpus import group_by_corpus
-from llama_c4.studies.results.final_losses import format_evaluate_command, get_final_loss
+from llama_c4.studies.report.sections import format_predictions, score_records
+from llama_c4.studies.results.final_losses import format_evaluate_command, get_final_loss, group_by_corpus
 from llama_c4.studies.results.labels import spell_key
 from llama_c4.studies.results.run_summary import RunSummary, scan
-from llama_c4.studies.scaling.output import records_to_json
+from llama_c4.studies.scaling.records import records_to_json
 from llama_c4.studies.setting_effects import (
     SettingEffect,
     find_boundary_optima,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
-from llama_c4.storage.metrics import formatting
+from llama_c4.config import formatting
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_scrolling_table
 from llama_c4.studies.report.plotting.palette import NUM_HUES, get_line_style
 from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout

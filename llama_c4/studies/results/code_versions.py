@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from llama_c4.storage.metrics.formatting import escape_control_characters
+from llama_c4.config.formatting import escape_control_characters
 
 if TYPE_CHECKING:
     from llama_c4.studies.results.run_summary import RunSummary

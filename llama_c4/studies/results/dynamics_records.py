@@ -14,8 +14,7 @@ from zipfile import BadZipFile
 import numpy as np
 
 from llama_c4.storage.checkpoint.paths import ARRAYS_FOLDER
-from llama_c4.storage.metrics.readers import read_json, read_lines
-from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.records import Record, read_json, read_lines
 from llama_c4.studies.results.run_summary import Metrics, RunSummary
 
 R = TypeVar("R", bound=Record)

@@ -12,9 +12,9 @@ from functools import cache
 from itertools import takewhile
 from typing import Any
 
+from llama_c4.config import formatting
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
-from llama_c4.storage.metrics import formatting
 from llama_c4.studies.results.code_versions import CODE_SUFFIX
 from llama_c4.studies.results.sources import DATA_SEED, SEED_KEY, SOURCE_KEY
 

@@ -25,14 +25,13 @@ from typing import Any
 from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
+from llama_c4.config.formatting import escape_control_characters
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
-from llama_c4.storage.checkpoint.origin import Origin, read_origin
+from llama_c4.storage.checkpoint.json_records import Origin, read_origin
 from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
-from llama_c4.storage.metrics.formatting import escape_control_characters
-from llama_c4.storage.metrics.readers import iter_lines, read_json, read_lines, read_settings
-from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.records import Record, iter_lines, read_json, read_lines, read_settings
 from llama_c4.studies.published.linked_folder import as_run_folder, is_published
 from llama_c4.studies.results.code_versions import distinguish_code
 from llama_c4.studies.results.sources import (

@@ -16,8 +16,8 @@ from dataclasses import replace
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
-from llama_c4.storage.checkpoint.origin import Origin
-from llama_c4.storage.metrics.formatting import escape_control_characters
+from llama_c4.config.formatting import escape_control_characters
+from llama_c4.storage.checkpoint.json_records import Origin
 
 if TYPE_CHECKING:
     from llama_c4.studies.results.run_summary import RunSummary

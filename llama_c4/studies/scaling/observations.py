@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import Any, TypeVar
 
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.studies.results.corpus import is_corpus_key
+from llama_c4.studies.results.final_losses import is_corpus_key
 from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys, is_recipe_key
 from llama_c4.studies.study import Study
 

@@ -25,7 +25,7 @@ from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
-from llama_c4.data.loading.rank_stream import RankStream
+from llama_c4.data.loading.sharding import RankStream
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.group_lrs import set_lr
 from llama_c4.run.build import build_engine, build_run_model

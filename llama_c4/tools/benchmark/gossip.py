@@ -36,8 +36,8 @@ from llama_c4.tools.profiling.interleave import Result, run_interleaved_in_proce
 from llama_c4.tools.profiling.local_ranks import time_slowest_rank
 from llama_c4.tools.profiling.workload import compose_cpu_config, random_batch
 from llama_c4.trainer.decentralized.exchange import Exchange
+from llama_c4.trainer.decentralized.graphs import Neighbours
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.decentralized.rounds import Neighbours
 
 NAMESPACE_LINK = Path("/proc/self/ns/net")
 NUM_RANKS = 2

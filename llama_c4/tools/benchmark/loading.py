@@ -39,7 +39,7 @@ from torch.utils.data import DataLoader, Dataset, default_convert
 
 from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.loading.loader import open_group_stream
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.runtime.hardware.memory import read_peak_memory
 from llama_c4.tools.profiling.cli import Columns, build_benchmark_parser, format_ratio, print_report

@@ -15,8 +15,7 @@ from llama_c4.model.llama import Llama
 from llama_c4.optim.build import build_optimizer
 from llama_c4.run.build import build_packed_model
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.storage.checkpoint.huggingface import map_to_hf_names
-from llama_c4.storage.checkpoint.huggingface_config import build_hf_config
+from llama_c4.storage.checkpoint.huggingface import build_hf_config, map_to_hf_names
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import TrainingPlan
 

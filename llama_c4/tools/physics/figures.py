@@ -16,8 +16,12 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import OptimConfig
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS
 from llama_c4.studies.report.plotting.render import Axes, render_custom_png
-from llama_c4.tools.physics.batch_size import count_updates_with_tuned_lr, measure_noise_scale_at_target
-from llama_c4.tools.physics.edge_of_stability import SharpnessPoint, track_sharpness
+from llama_c4.tools.physics.small_networks import (
+    SharpnessPoint,
+    count_updates_with_tuned_lr,
+    measure_noise_scale_at_target,
+    track_sharpness,
+)
 
 ADAM_OVERRIDES = ["optim=adamw", "optim.beta1=0.9", "optim.beta2=0.99"]
 RUN_OVERRIDES: dict[str, dict[str, list[str]]] = {

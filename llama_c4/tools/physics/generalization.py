@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean, stdev
 
+from llama_c4.config import formatting
 from llama_c4.config.errors import UserError
-from llama_c4.storage.metrics import formatting
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS
 from llama_c4.studies.report.plotting.render import Axes, render_custom_png
 from llama_c4.studies.results.final_losses import Recipe, group_by_recipe

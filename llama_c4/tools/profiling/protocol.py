@@ -1,4 +1,10 @@
-"""Settings for timing training runs, each in its own process (see `interleave`). Does not import torch."""
+"""Settings for timing training runs, each in its own process (see `interleave`). Does not import torch.
+
+Shrink a benchmark on CPUs, where one update at a realistic batch size takes minutes.
+
+Tuning results, such as the fastest micro-batch size, remain valid when they are measured with fewer gradient
+accumulation steps per update.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +14,9 @@ from typing import Any, cast, final
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import RunConfig, SyncConfig
+from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig, SyncConfig
 from llama_c4.config.workers import select_worker
+from llama_c4.model.accounting import flops_per_target
 
 
 @final
@@ -64,3 +71,39 @@ def build_single_model_config(config: RunConfig, worker: int) -> RunConfig:
     seed = config.runtime.seed[worker] if isinstance(config.runtime.seed, tuple) else config.runtime.seed
     optim, topology = select_worker(config.optim, worker), cast("Any", SyncConfig)(name="sync")
     return apply_settings(config, {"optim": optim, "runtime.seed": seed, "topology": topology})
+
+
+FLOP_BUDGET_PER_CORE = 5e11
+"""FLOPs per core allowed for an update, the warm-up or a timing window: five to ten seconds in float32."""
+
+
+@final
+@dataclass(frozen=True)
+class BenchmarkSize:
+    """Amount of work in a benchmark run. The field names are keys in benchmark records.
+
+    Attributes:
+        batch_tokens: Tokens per update.
+        warmup: Updates before the first timing window (a group of updates that is timed as a whole).
+        updates: Updates per timing window.
+    """
+
+    batch_tokens: int
+    warmup: int
+    updates: int
+
+
+def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: int) -> BenchmarkSize:
+    """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
+
+    The reduced batch is a power-of-two number of sequences, so that all micro-batch sizes up to that number are
+    measured with the same batch. Decentralized runs (`PackedConfig`) and full-batch runs keep their batch
+    size, because it determines their micro-batches.
+    """
+    batch_tokens, context_length = config.training.batch_tokens, config.model.context_length
+    token_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))
+    if not isinstance(config.topology, PackedConfig) and not isinstance(config.trainer, FullBatchConfig):
+        num_sequences = 2 ** max(0, (token_budget // context_length).bit_length() - 1)
+        batch_tokens = min(batch_tokens, context_length * max(num_sequences, config.training.micro_batch_size))
+    max_updates = max(1, token_budget // batch_tokens)
+    return BenchmarkSize(batch_tokens, min(warmup, max_updates), min(updates, max_updates))

@@ -16,7 +16,7 @@ from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.schema import ModelConfig, PackedConfig, RunConfig
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.data.batch import Batch
-from llama_c4.data.loading.worker_streams import SharedStream, SplitStream
+from llama_c4.data.loading.sharding import SharedStream, SplitStream
 from llama_c4.model.accounting import flops_per_target
 from llama_c4.model.ops.linear import emulates_bfloat16, get_matmul_dtype
 from llama_c4.optim.lr_schedule import build_lr_function
@@ -35,12 +35,10 @@ from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory
 from llama_c4.runtime.stop_signals import StopRequest
-from llama_c4.tools.profiling.cpu_budget import BenchmarkSize, fit_to_cpu_budget
 from llama_c4.tools.profiling.interleave import Result, Turns
-from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tools.profiling.protocol import BenchmarkSize, MeasuredRun, TimingProtocol, fit_to_cpu_budget
 from llama_c4.tools.profiling.sequential_workers import SequentialWorkers
-from llama_c4.tools.profiling.stopwatch import PROFILED_UPDATES, Stopwatch
-from llama_c4.tools.profiling.time_breakdown import PhaseTimer, TimedEngine
+from llama_c4.tools.profiling.stopwatch import PROFILED_UPDATES, PhaseTimer, Stopwatch, TimedEngine
 from llama_c4.tools.profiling.workload import random_batch
 from llama_c4.trainer.engine import Engine, Record, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine

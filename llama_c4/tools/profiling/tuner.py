@@ -5,6 +5,8 @@ performance settings, and its `rate` is tokens per second, or 0 if it failed or 
 runs in its own process and trains full updates at the run's batch size. The tuner first tries every micro-batch size,
 eager and compiled. With --tune, it then varies one extra setting at a time, starting from the best candidate, and keeps
 changes that increase throughput by more than 2%. The parent process does not import torch.
+
+The `runtime=tuned` preset: save the fastest performance settings, and build the overrides that use them.
 """
 
 from __future__ import annotations
@@ -15,23 +17,27 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import yaml
 
 from llama_c4.config.compose import compose_config
+from llama_c4.config.conf_files import list_tuned_paths
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_count, format_duration
+from llama_c4.config.identity import select_settings
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.log import get_logger
+from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.device_and_precision import resolve_device_type
-from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.cgroup import count_usable_cores
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tools.profiling.interleave import median_ratio
 from llama_c4.tools.profiling.measure import measure_runs
-from llama_c4.tools.profiling.preset import build_tuned_overrides, format_overrides, save_preset
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tools.profiling.records import (
     LARGEST_MEMORY_SHARE,
@@ -361,3 +367,56 @@ def format_result(candidate: CandidateResult) -> str:
         f"{result['targets_per_second']:>12,.0f} targets/s{memory}  {result['utilization']:.0%} utilization  "
         f"startup {result['start_seconds']:.1f} s{compiling}{recompilations}{rejected}"
     )
+
+
+def format_overrides(settings: Settings) -> list[str]:
+    """Format settings as command-line overrides."""
+    return [format_override(key, value) for key, value in settings.items()]
+
+
+def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
+    """Write this installation's `runtime/tuned.yaml`.
+
+    A run with different hardware or a different model shape rejects the preset.
+
+    Args:
+        settings: All performance settings of the measured run, including user overrides and values from other presets.
+        rate: Throughput in tokens per second.
+        command: The benchmark command, recorded in a comment.
+
+    Raises:
+        TrainingError: The file cannot be written.
+    """
+    path = list_tuned_paths()[0]
+    nested_settings: dict[str, dict[str, Any]] = {}
+    for key, value in settings.items():
+        group, name = key.split(".")
+        nested_settings.setdefault(group, {})[name] = value
+    header = f"# @package _global_\n# Written by `{command}`: {rate:,.0f} targets per second.\n"
+    defaults = "defaults:\n  - /runtime/auto@runtime\n  - _self_\n\n"
+    with suppress(OSError):  # the write below reports the error
+        path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        write_text(path, header + defaults + yaml.safe_dump(nested_settings, sort_keys=False, width=1000))
+    except TrainingError as error:
+        raise TrainingError(f"{error}\nthe fastest settings are {' '.join(format_overrides(settings))}") from error
+    return path
+
+
+def build_tuned_overrides(overrides: Sequence[str]) -> list[str]:
+    """Build the overrides that train the same recipe (the settings that affect the result) with `runtime=tuned`.
+
+    `runtime=tuned` replaces the previous runtime preset. Recipe settings from that preset, such as the precision of
+    `runtime=cpu`, are therefore added as explicit overrides.
+    """
+    config = compose_config(overrides)
+    preset_keys = {"runtime", *get_machine_settings(config)}
+    non_preset_overrides = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
+    recipe, default_recipe = (
+        select_settings(c, "recipe") for c in (config, compose_config([*non_preset_overrides, "runtime=auto"]))
+    )
+    return [
+        *non_preset_overrides,
+        *(format_override(key, value) for key, value in recipe.items() if default_recipe.get(key) != value),
+        "runtime=tuned",
+    ]

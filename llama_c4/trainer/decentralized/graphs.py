@@ -4,20 +4,100 @@ A topology defines a round for each zero-based update t: the mixing matrix with 
 With local steps, t counts only the updates that mix.
 Topologies are pure functions of (N, t, seed), so checkpoints need no topology state. Worker indices are taken modulo
 the number of workers N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
+
+Mixing rounds: the gossip step of one update, x_i ← Σ_j W_ij x_j. Does not import torch.
+
+Row i of the N × N mixing matrix W holds the weights that worker i gives to each worker. Each class represents W in a
+structured form that `gossip_mixing` applies efficiently, and can expand it to a dense matrix.
+
+Custom mixing matrices, read from a JSON file that holds one matrix or a list of matrices to cycle through.
+
+A matrix is a list of N rows of N finite numbers. Each row must sum to 1, so that identical workers stay unchanged.
+Weights may be negative, which the fastest averaging on a graph can require (Xiao and Boyd 2004, Fast linear iterations
+for distributed averaging, Systems & Control Letters 53). Nothing else is checked: if the columns do not sum to 1,
+mixing shifts the workers' mean, and an eigenvalue of magnitude above 1 drives the workers apart.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
+from pathlib import Path
+from typing import Any, Protocol
 
 import numpy as np
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import PackedConfig
-from llama_c4.trainer.decentralized.matrix_file import read_matrices
-from llama_c4.trainer.decentralized.rounds import Dense, Mean, Neighbours, NoMixing, Peers, Round
+
+Peers = tuple[int, ...]
+"""Entry i is the worker that worker i receives from, or i if it has no peer."""
+
+
+@dataclass(frozen=True)
+class NoMixing:
+    """The identity, x_i ← x_i."""
+
+    def matrix(self, num_workers: int) -> np.ndarray:
+        """Return W, float64 [N, N]."""
+        return np.eye(num_workers)
+
+
+@dataclass(frozen=True)
+class Mean:
+    """Global averaging, x_i ← 1/N Σ_j x_j."""
+
+    def matrix(self, num_workers: int) -> np.ndarray:
+        """Return W, float64 [N, N]."""
+        return np.full((num_workers, num_workers), 1 / num_workers)
+
+
+@dataclass(frozen=True)
+class Neighbours:
+    """Sparse averaging with peers, x_i ← self_weight · x_i + Σ_k weight_k · x_{peers_k[i]}.
+
+    Attributes:
+        self_weight: Weight of the worker's own parameters, below 1.
+        incoming: The pairs (weight_k, peers_k). These weights are positive and, with `self_weight`, sum to 1.
+    """
+
+    self_weight: float
+    incoming: tuple[tuple[float, Peers], ...]
+
+    def __post_init__(self) -> None:
+        weights = [weight for weight, _ in self.incoming]
+        if not weights or min(weights) <= 0 or abs(self.self_weight + math.fsum(weights) - 1) > 1e-12:
+            raise ValueError(f"expected positive peer weights and a total of 1, got {self.self_weight} and {weights}")
+
+    def matrix(self, num_workers: int) -> np.ndarray:
+        """Return W, float64 [N, N]."""
+        w = self.self_weight * np.eye(num_workers)
+        for weight, peers in self.incoming:
+            w[np.arange(num_workers), peers] += weight
+        return w
+
+
+@dataclass(frozen=True, eq=False)  # compared and hashed by identity: arrays are not hashable
+class Dense:
+    """An arbitrary mixing matrix whose rows sum to 1, x_i ← Σ_j weights[i, j] x_j.
+
+    Attributes:
+        weights: W, float64 [N, N]. Must not be modified.
+    """
+
+    weights: np.ndarray
+
+    def matrix(self, num_workers: int) -> np.ndarray:
+        """Return a copy of W, float64 [N, N]."""
+        if self.weights.shape != (num_workers, num_workers):
+            raise ValueError(f"a matrix of shape {self.weights.shape} cannot mix {num_workers} workers")
+        return self.weights.copy()
+
+
+Round = NoMixing | Mean | Neighbours | Dense
 
 
 class Topology(Protocol):
@@ -202,3 +282,85 @@ def _shifted_peers(n: int, offset: int) -> Peers:
 
 def _exponential_offsets(n: int) -> list[int]:
     return [1 << k for k in range((n - 1).bit_length())]
+
+
+ROW_SUM_TOLERANCE = 1e-9
+"""Allowed deviation of a row sum from 1. Far above decimal rounding (1e-16 per weight), but any typo exceeds it."""
+
+
+def read_matrices(file: str, num_workers: int) -> list[np.ndarray]:
+    """Read and validate the mixing matrices.
+
+    Args:
+        file: Path, relative to the working directory.
+
+    Returns:
+        One or more float64 matrices, [num_workers, num_workers].
+
+    Raises:
+        ConfigError: The file cannot be read or does not contain valid matrices.
+    """
+    value = _read_json(file)
+    is_list_of_matrices = isinstance(value, list) and value and _is_matrix(value[0])
+    matrices = value if is_list_of_matrices else [value]
+    arrays = []
+    for number, matrix in enumerate(matrices, start=1):
+        error = _find_matrix_error(matrix, num_workers)
+        if error is not None:
+            location = f" matrix {number} of {len(matrices)}:" if is_list_of_matrices else ""
+            raise ConfigError(f"topology.matrix_file={file}:{location} {error}")
+        arrays.append(np.array(matrix, dtype=np.float64))
+    return arrays
+
+
+def _read_json(file: str) -> Any:
+    if Path(file).exists() and not Path(file).is_file() and not Path(file).is_dir():  # e.g. /dev/zero
+        raise ConfigError(
+            f"topology.matrix_file={file}: not a regular file. Set topology.matrix_file to a JSON file with a mixing "
+            "matrix, or choose another topology.name."
+        )
+    try:
+        return json.loads(Path(file).read_bytes())
+    except OSError as error:
+        raise ConfigError(
+            f"topology.matrix_file={file}: cannot be read ({error.strerror}). Set topology.matrix_file to a JSON file "
+            "with a mixing matrix, or choose another topology.name."
+        ) from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(
+            f"topology.matrix_file={file}: not valid JSON ({error}). Write the matrix as a list of rows, such as "
+            "[[0.5,0.5],[0.5,0.5]]."
+        ) from None
+
+
+def _is_matrix(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and isinstance(value[0], list)
+
+
+def _find_matrix_error(matrix: Any, n: int) -> str | None:
+    """Describe the first error in a matrix and how to fix it. Return None if the matrix is valid."""
+    if not _is_matrix(matrix) or not all(isinstance(row, list) for row in matrix):
+        return f"expected a list of rows. Write one row of {n} weights per worker (topology.num_workers={n})."
+    if len(matrix) != n:
+        return (
+            f"has {len(matrix)} rows, expected one per worker (topology.num_workers={n}). Write {n} rows of {n} "
+            f"weights, or set topology.num_workers={len(matrix)}."
+        )
+    errors = (_find_row_error(row, n) for row in matrix)
+    return next((f"row {i} (zero-based) {error}" for i, error in enumerate(errors) if error is not None), None)
+
+
+def _find_row_error(row: list[Any], n: int) -> str | None:
+    if len(row) != n:
+        return f"has {len(row)} entries, expected one per worker (topology.num_workers={n}). Write {n} weights."
+    invalid = [weight for weight in row if not _is_finite_number(weight)]
+    if invalid:
+        return f"contains {invalid[0]!r:.40}, which is not a finite number. Write weights that sum to 1."
+    total = math.fsum(row)
+    if abs(total - 1) > ROW_SUM_TOLERANCE:
+        return f"sums to {total:.12g}, expected 1 within {ROW_SUM_TOLERANCE:g}. Correct its weights."
+    return None
+
+
+def _is_finite_number(value: Any) -> bool:
+    return type(value) in (int, float) and abs(value) < 1e300  # excludes bools and ints too large for a float

@@ -47,14 +47,17 @@ from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
-from llama_c4.trainer.checks import check_tensors, format_divergence_error
-from llama_c4.trainer.decentralized.gossip_mixing import consensus_distance, mix_
-from llama_c4.trainer.decentralized.graphs import Topology, compute_matrices_digest
+from llama_c4.trainer.decentralized.graphs import Round, Topology, compute_matrices_digest
+from llama_c4.trainer.decentralized.mixing import consensus_distance, count_bytes_sent, mix_
 from llama_c4.trainer.decentralized.outer_step import EVERY_UPDATE, MixingSchedule, OuterOptimizer
-from llama_c4.trainer.decentralized.rounds import Round
-from llama_c4.trainer.decentralized.traffic import count_bytes_sent
-from llama_c4.trainer.divergence import DivergenceCheck
-from llama_c4.trainer.engine import AccumulatingEngine, Record, StepOutcome
+from llama_c4.trainer.engine import (
+    AccumulatingEngine,
+    DivergenceCheck,
+    Record,
+    StepOutcome,
+    check_tensors,
+    format_divergence_error,
+)
 from llama_c4.training_plan import Update
 
 MAX_GRAPHED_ROUNDS = 8

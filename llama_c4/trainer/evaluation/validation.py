@@ -1,6 +1,10 @@
 """Validation loss over sequences of a split, computed without side effects on the model or the process.
 
 In identifiers, a block is a sequence of `context_length` tokens, and `num_targets` counts the tokens to predict.
+
+The evaluation data of a run: a fixed validation subset, the full validation split and a training sample.
+
+Leak detection: a validation loss significantly below the entropy rate of the data source indicates label leakage.
 """
 
 from __future__ import annotations
@@ -12,17 +16,26 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.functional import cross_entropy
 
-from llama_c4.config.errors import DataError, DivergedError
-from llama_c4.data.batch import Batch
-from llama_c4.data.cache import TokenSplit
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.config.errors import DataError, DivergedError, TrainingError
+from llama_c4.config.schema import EvaluationConfig
+from llama_c4.data.batch import IGNORE_INDEX, Batch
+from llama_c4.data.cache import TokenCache, TokenSplit
+from llama_c4.data.cache_match import check_evaluation_splits
+from llama_c4.data.loading.indexed_blocks import (
+    InMemoryBlocks,
+    count_blocks_with_remainder,
+    read_blocks,
+    select_evenly_spaced_blocks,
+)
+from llama_c4.model.compiled import compile_loss
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.storage.metrics.records import perplexity
-from llama_c4.trainer.evaluation.entropy_floor import check_entropy_floor
 
 Batches = Callable[[int], Iterable[Batch]]
 """Maps a batch size to a fresh iterable over this rank's batches."""
@@ -202,3 +215,184 @@ def bits_per_byte(loss: float, split: TokenSplit) -> float | None:
 
 def _format_after_update(update: int | None) -> str:
     return "" if update is None else f" after update {update}"
+
+
+class Validator:
+    """Evaluates models on the splits of one token cache (a tokenized dataset).
+
+    Data is read in sequences of `context_length` tokens, which identifiers call blocks. There are three evaluation
+    sets, configured by `config`:
+
+    * The validation subset has up to `subset_blocks` full sequences (see `choose_subset`). It is read in one sequential
+      scan on first use and kept in memory.
+    * The full validation split, including its padded final sequence, is read again on every use.
+    * The training sample is spread evenly over the first `sampled_train_tokens` training tokens. It has `sample_blocks`
+      sequences, or `subset_blocks` if that is not set.
+
+    With torch.compile, batches of the configured size run compiled, and smaller batches run eagerly.
+
+    Args:
+        cache: Provides the splits and the entropy floor, a lower bound on the loss that is used to detect label leaks.
+        context_length: Tokens per training sequence. `config.context_length` overrides it for validation.
+        stop_requested: Polled before every batch. If it returns True, `Stopped` is raised.
+
+    Raises:
+        DataError: The validation split is shorter than one sequence, or the training split is shorter than
+            `sampled_train_tokens`.
+    """
+
+    def __init__(
+        self,
+        cache: TokenCache,
+        config: EvaluationConfig,
+        *,
+        context_length: int,
+        runtime: Runtime,
+        stop_requested: Callable[[], bool] = lambda: False,
+    ) -> None:
+        split, self.context_length = cache.validation, config.context_length or context_length
+        check_evaluation_splits(cache, config, context_length=context_length)
+        self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
+        self.subset_indices = choose_subset(
+            split.num_blocks(self.context_length), subset_blocks=config.subset_blocks, seed=config.subset_seed
+        )
+        self._stop_requested = stop_requested
+        self._subset_blocks: InMemoryBlocks | None = None
+        sampled_tokens = config.sampled_train_tokens
+        self._sample_indices = None if sampled_tokens is None else self._choose_sample(sampled_tokens)
+        self._sample_blocks: InMemoryBlocks | None = None
+        self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
+
+    def evaluate_subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
+        """Evaluate the validation subset. See `evaluate_batches` for the errors; `update` is used in their messages."""
+        if self._subset_blocks is None:
+            self._subset_blocks = self._load_blocks(self._cache.validation, self.subset_indices, self.context_length)
+        return self._evaluate(
+            model,
+            self._cache.validation,
+            self._subset_blocks,
+            len(self.subset_indices),
+            self._cache.entropy_floor,
+            update,
+        )
+
+    def evaluate_training_sample(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
+        """Evaluate the training sample. The entropy floor is not checked, because training data may be memorized."""
+        if self._sample_indices is None:
+            raise RuntimeError("evaluation.sampled_train_tokens=null: there is no training sample")
+        if self._sample_blocks is None:
+            self._sample_blocks = self._load_blocks(self._cache.train, self._sample_indices, self._train_context_length)
+        return self._evaluate(model, self._cache.train, self._sample_blocks, len(self._sample_indices), None, update)
+
+    def _load_blocks(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemoryBlocks:
+        """Read this rank's share of the sequences into memory."""
+        rank_indices = select_rank_blocks(indices, batch_size=self._config.batch_size, runtime=self._runtime)
+        return InMemoryBlocks(split, rank_indices, context_length=context_length)
+
+    def _choose_sample(self, num_tokens: int) -> np.ndarray:
+        context_length, sample_blocks = self._train_context_length, self._config.sample_blocks
+        if sample_blocks is None:
+            return choose_midpoint_blocks(num_tokens // context_length, sample_blocks=self._config.subset_blocks)
+        return select_evenly_spaced_blocks(num_tokens // context_length, max_blocks=sample_blocks)
+
+    def _evaluate(
+        self,
+        model: nn.Module,
+        split: TokenSplit,
+        blocks: InMemoryBlocks,
+        num_blocks: int,
+        entropy_floor: float | None,
+        update: int | None,
+    ) -> ValidationResult:
+        return evaluate_batches(
+            model,
+            split,
+            lambda size: blocks.batches(size, device=self._runtime.device),
+            num_blocks=num_blocks,
+            batch_size=self._config.batch_size,
+            runtime=self._runtime,
+            loss_fn=self._get_loss_fn(model, blocks.context_length),
+            entropy_floor=entropy_floor,
+            update=update,
+            stop_requested=self._stop_requested,
+        )
+
+    def evaluate_full_split(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
+        """Evaluate the full validation split in order. Raises the errors of `evaluate_batches`."""
+        split = self._cache.validation
+        return evaluate_blocks(
+            model,
+            split,
+            range(count_blocks_with_remainder(split, self.context_length)),
+            context_length=self.context_length,
+            batch_size=self._config.batch_size,
+            runtime=self._runtime,
+            loss_fn=self._get_loss_fn(model, self.context_length),
+            entropy_floor=self._cache.entropy_floor,
+            update=update,
+            stop_requested=self._stop_requested,
+        )
+
+    def _get_loss_fn(self, model: nn.Module, context_length: int) -> LossFunction:
+        """Return the model's loss function, compiled for full batches. It is cached per model instance and length."""
+        if self._compiled is None or self._compiled[0] is not model:
+            self._compiled = model, {}
+        by_length = self._compiled[1]
+        if context_length not in by_length:
+            shape = (self._config.batch_size, context_length)
+            by_length[context_length] = compile_loss(model, shape=shape, mode=self._runtime.compile_mode)
+        return by_length[context_length]
+
+
+STANDARD_ERRORS = 5
+"""Significance threshold. Without a leak, one evaluation in three million falls this far below the entropy."""
+ROUNDING_TOLERANCE = 1e-6
+"""Allowance for floating-point error, in nats per token."""
+
+
+def check_entropy_floor(
+    model: nn.Module,
+    batches: Iterable[Batch],
+    *,
+    loss: float,
+    floor: float,
+    context: str,
+    ranks: Ranks = SINGLE_PROCESS,
+) -> None:
+    """Raise TrainingError if a mean loss is significantly below the entropy floor (the source's entropy rate).
+
+    A finite sample can be easier than its source by chance. With the sample standard deviation s of the n per-token
+    losses, the loss may be up to 5 s / sqrt(n) + 1e-6 nats below the floor. Estimating s takes a second pass over the
+    data, so call this only if the loss is below the floor. If n = 1, s is undefined and the check passes.
+
+    Args:
+        model: Maps tokens to logits [B, T, V].
+        batches: This rank's share of the evaluated data. Keep batches small, since the full logits are materialized.
+        loss: Mean loss, in nats per token.
+        floor: Entropy rate of the source, in nats per token.
+        context: Text to insert after "loss" in the error message.
+        ranks: The data-parallel group whose statistics are all-reduced.
+    """
+    moments = torch.zeros(2, dtype=torch.float64)  # token count, sum of squared deviations from the mean
+    for batch in batches:
+        losses = _target_losses(model, batch)
+        moments += torch.stack((torch.tensor(float(len(losses))), (losses - loss).square().sum()))
+    ranks.all_reduce([moments])
+    count, squared_deviations = moments.tolist()
+    if count < 2:
+        return
+    standard_error = math.sqrt(squared_deviations / (count - 1) / count)
+    if floor - loss > STANDARD_ERRORS * standard_error + ROUNDING_TOLERANCE:
+        raise TrainingError(
+            f"the validation loss{context} is {loss:.6f} nats per token, more than {STANDARD_ERRORS} standard errors "
+            f"({standard_error:.6f} each) below the source's entropy of {floor:.6f}. Look for a label leak: "
+            "attention to later tokens, unshifted targets, or validation text in the training data."
+        )
+
+
+def _target_losses(model: nn.Module, batch: Batch) -> torch.Tensor:
+    """Compute the losses of all tokens with non-ignored labels, float64 [n] on CPU."""
+    logits = model(batch.tokens).flatten(0, 1)  # [B, T, V] → [B·T, V]
+    targets = batch.targets.flatten()
+    losses = cross_entropy(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets, reduction="none")
+    return losses[targets != IGNORE_INDEX].double().cpu()

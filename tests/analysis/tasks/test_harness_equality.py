@@ -17,7 +17,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.model import generation
 from llama_c4.model.fused_llama import KVCache
-from llama_c4.studies.results.task_results import read_results, select_largest
+from llama_c4.studies.results.evaluations import read_results, select_largest
 from tests.analysis.tasks.conftest import DEFINITIONS, NUM_ROWS, build_rows, write_task
 from tests.data.small_corpus import sentencepiece_json
 

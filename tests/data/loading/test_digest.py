@@ -4,7 +4,7 @@ import numpy as np
 import torch
 
 from llama_c4.data.loading.loader import build_stream
-from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
+from llama_c4.data.loading.sharding import SeparateStreams, SharedStream, SplitStream
 from tests.data.small_cache import CONTEXT_LENGTH, small_tokens, write_cache
 from tests.data.small_cache import markov as data_of
 

@@ -23,8 +23,7 @@ from llama_c4.config.schema import MarkovConfig
 from llama_c4.data.batch import split_among_workers
 from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.data.loading.block_stream import ShuffledStream
-from llama_c4.data.loading.loader import BlockStream, build_stream
-from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.loading.loader import BlockStream, build_stream, open_group_stream
 from tests.data.small_cache import (
     CONTEXT_LENGTH,
     SHARD_TOKENS,

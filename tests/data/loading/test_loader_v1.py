@@ -9,9 +9,7 @@ import torch
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.block_stream import ShuffledStream
-from llama_c4.data.loading.loader import build_stream
-from llama_c4.data.loading.loader_v1 import open_range_stream
-from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.loading.loader import build_stream, open_group_stream, open_range_stream
 from tests.data.small_cache import markov, reader_threads, write_cache
 
 CPU = torch.device("cpu")

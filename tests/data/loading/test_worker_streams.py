@@ -11,7 +11,7 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import BlockStream, build_stream
-from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
+from llama_c4.data.loading.sharding import SeparateStreams, SharedStream, SplitStream
 from llama_c4.training_plan import TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, markov, reader_threads, write_cache
 

@@ -18,12 +18,11 @@ from pyarrow import ipc
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.data import split_overlap
-from llama_c4.data.cache import TokenCache
+from llama_c4.data import cache_summary
+from llama_c4.data.cache import PROVENANCE_FILE, TokenCache, read_provenance
 from llama_c4.data.cache_match import check_cache, find_source_changes
 from llama_c4.data.preparation import text as text_preparation
 from llama_c4.data.preparation.partial_cache import WorkingFolder
-from llama_c4.data.provenance import PROVENANCE_FILE, read_provenance
 from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.run.data_checks import open_run_inputs
@@ -222,7 +221,7 @@ def test_duplicates_across_splits_are_rejected(packing: str, capsys: Capture) ->
 
 
 def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(split_overlap, "_CHUNK_BYTES", 6)
+    monkeypatch.setattr(cache_summary, "_CHUNK_BYTES", 6)
     rng = random.Random(0)
     for _ in range(30):
         streams = {name: "".join(rng.choices("ab ", k=90)) for name in "tv"}
@@ -232,8 +231,8 @@ def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> No
         train, validation = (stream.split() for stream in streams.values())
         shared = [document for document in validation if document in train]
         share = len("".join(shared)) / len("".join(validation))
-        overlap = split_overlap.measure_overlap([Path("t0"), Path("t1")], [Path("v0"), Path("v1")], ord(" "))
-        assert overlap == split_overlap.Overlap(len(train), len(validation), len(shared), share)
+        overlap = cache_summary.measure_overlap([Path("t0"), Path("t1")], [Path("v0"), Path("v1")], ord(" "))
+        assert overlap == cache_summary.Overlap(len(train), len(validation), len(shared), share)
 
 
 def test_single_text_is_split_by_lines_or_at_its_tail(capsys: Capture) -> None:
@@ -304,7 +303,7 @@ def test_llmc_shards_have_any_prefix(location: str, capsys: Capture) -> None:
 def test_packed_cache_is_not_extended_with_another_tokenizer(monkeypatch: pytest.MonkeyPatch) -> None:
     write_rows("a.jsonl", rows=["first", "zzz yyy xxx " * 3, *texts("a", 50)])
     prepare(*FILES, "data.longest_document=8", "data.train_tokens=50")
-    monkeypatch.setattr("llama_c4.data.tokenization.training_sample.SAMPLE_BYTES", 1)
+    monkeypatch.setattr("llama_c4.data.tokenization.text_pieces.SAMPLE_BYTES", 1)
     with pytest.raises(DataError, match=r"data.tokenizer=train"):
         prepare(*FILES, "data.longest_document=8")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.data.sources.split_names import FileSelection, select_by_name
+from llama_c4.data.sources.dataset_folder import FileSelection, select_by_name
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import random
 import pytest
 from tokenizers import Tokenizer, decoders, models
 
-from llama_c4.data.tokenization.detokenize import stream_text
+from llama_c4.data.tokenization.tokenizer import stream_text
 from tests.data.tokenization.tokenizer_forms import FORMS
 
 WORD = 256

@@ -14,21 +14,20 @@ from llama_c4.data.sources import json_rows as long_json
 from llama_c4.data.sources import utf8
 from llama_c4.data.sources.documents import Document, ReadProgress, ReadSnapshot
 from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
-from llama_c4.data.sources.plain_text import split_documents
-from llama_c4.data.sources.text_files import TextFormat, read_documents
-from llama_c4.data.tokenization import document_encoder, encode_pool, text_pieces, training_sample, word_encoder
+from llama_c4.data.sources.text_files import TextFormat, read_documents, split_documents
+from llama_c4.data.tokenization import document_encoder, encode_pool, text_pieces, word_encoder
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from tests.data.small_corpus import EOS, documents_of, run, text, tokenizer, write_corpus, write_rows
 
 
 def sample(*texts: str) -> list[str]:
-    return list(training_sample.sample_texts(Document(content.encode(), ReadSnapshot()) for content in texts))
+    return list(text_pieces.sample_texts(Document(content.encode(), ReadSnapshot()) for content in texts))
 
 
 @pytest.mark.parametrize("long_bytes", [10, 10**9])
 def test_training_on_pieces_gives_the_same_tokenizer(monkeypatch: pytest.MonkeyPatch, long_bytes: int) -> None:
-    monkeypatch.setattr(training_sample, "_PIECE_LENGTH", 5)
-    monkeypatch.setattr(training_sample, "LONG_DOCUMENT_BYTES", long_bytes)
+    monkeypatch.setattr(text_pieces, "_PIECE_LENGTH", 5)
+    monkeypatch.setattr(text_pieces, "LONG_DOCUMENT_BYTES", long_bytes)
     monkeypatch.setattr(utf8, "CHUNK_BYTES", 7)
     document = text(0, words=3000)
     pieces = sample(document)
@@ -38,9 +37,9 @@ def test_training_on_pieces_gives_the_same_tokenizer(monkeypatch: pytest.MonkeyP
 
 
 def test_sample_limits_apply_inside_long_documents_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(training_sample, "SAMPLE_BYTES", 50_000)
-    monkeypatch.setattr(training_sample, "LONG_DOCUMENT_BYTES", 100_000)
-    monkeypatch.setattr(training_sample, "DISTINCT_WORD_BYTES", 4096)
+    monkeypatch.setattr(text_pieces, "SAMPLE_BYTES", 50_000)
+    monkeypatch.setattr(text_pieces, "LONG_DOCUMENT_BYTES", 100_000)
+    monkeypatch.setattr(text_pieces, "DISTINCT_WORD_BYTES", 4096)
     assert "".join(sample("word " * 20_000, "next")) == "word " * 20_000
     assert 50_000 <= len("".join(sample("word " * 40_000))) < 70_000
     assert list(map(len, sample("".join(random.Random(0).choices("ACGT", k=200_000))))) == [1024] * 4

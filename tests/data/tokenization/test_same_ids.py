@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.data.tokenization.same_ids import find_id_difference
-from llama_c4.data.tokenization.tokenizer import Tokenizer
+from llama_c4.data.tokenization.tokenizer import Tokenizer, find_id_difference
 from tests.data.small_corpus import EOS, byte_level_json, tokenizer
 
 

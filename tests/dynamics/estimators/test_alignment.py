@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.estimators.alignment import cosine, ratio, sum_by_block, tensor_dots
+from llama_c4.dynamics.estimators.tensor_statistics import cosine, ratio, sum_by_block, tensor_dots
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 
 LAYOUT = FlatLayout.from_shapes(

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.compose import compose_config
-from llama_c4.dynamics.estimators.norm_sharpness import Cube, SpectralBalls, dual_norm, norm_sharpness
+from llama_c4.dynamics.estimators.sharpness import Cube, SpectralBalls, dual_norm, norm_sharpness
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.second_order import build_norm_ball

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.dynamics.estimators.secant import Secant
+from llama_c4.dynamics.estimators.directional_curvature import Secant
 
 
 def polynomial_secant(*coefficients: float) -> Secant:

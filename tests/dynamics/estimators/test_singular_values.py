@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.dynamics.estimators.singular_values import QUANTILES, singular_values, summarize
+from llama_c4.dynamics.estimators.tensor_statistics import QUANTILES, singular_values, summarize
 
 
 def with_values(*values: float, rows: int = 6) -> torch.Tensor:

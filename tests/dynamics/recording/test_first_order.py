@@ -13,9 +13,8 @@ from torch import Tensor
 
 from llama_c4.config.compose import compose_config
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
-from llama_c4.dynamics.finite_differences import FiniteDifferences
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
-from llama_c4.dynamics.hvp import DoubleBackward
+from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
 from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording import second_order
@@ -27,7 +26,7 @@ from llama_c4.dynamics.recording.first_order import (
     measure_norms,
     measure_singular_values,
 )
-from llama_c4.dynamics.recording.partial_result import PartialResult
+from llama_c4.dynamics.recording.progress import PartialResult
 from llama_c4.dynamics.recording.second_order import measure_curvature, measure_sharpness, measure_spectrum
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.build import build_optimizer

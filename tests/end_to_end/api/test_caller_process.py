@@ -9,9 +9,9 @@ import pytest
 SCRIPT = """
 import gc, os, pickle, random, signal, sys, warnings
 import llama_c4
-from llama_c4.runtime.hardware import allocator
+from llama_c4.runtime.hardware import cpu_tuning
 
-allocator._retain_pages = lambda: sys.exit("mallopt was called")
+cpu_tuning._retain_pages = lambda: sys.exit("mallopt was called")
 packed = llama_c4.compose(*sys.argv[1:], "topology=identity", "topology.num_workers=2", "run.name=packed")
 spin_count, frozen = os.environ.get("GOMP_SPINCOUNT"), gc.get_freeze_count()
 llama_c4.prepare(packed)

@@ -20,7 +20,7 @@ from llama_c4.config.schema import AdamWConfig, RunConfig
 from llama_c4.data.batch import Batch
 from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.dynamics.objective import ProbeSet
-from llama_c4.dynamics.probe_files import load_probe_set, save_probe_set
+from llama_c4.dynamics.probe_sets import load_probe_set, save_probe_set
 from llama_c4.run.build import build_run_model, build_training_stream
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
@@ -189,7 +189,7 @@ def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: l
 
 @pytest.mark.slow
 def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, tmp_path: Path) -> None:
-    from llama_c4.analysis.stability_threshold import build_threshold
+    from llama_c4.analysis.curvature import build_threshold
 
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     config = compose_config([*overrides, "training.total_tokens=576"])

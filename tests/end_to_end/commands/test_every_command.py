@@ -11,7 +11,7 @@ from llama_c4.commands.main import COMMANDS, main
 from llama_c4.config.compose import compose_config
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.hardware.memory import read_total_memory
-from llama_c4.tools.profiling import preset, throughput
+from llama_c4.tools.profiling import throughput, tuner
 from tests.end_to_end.conftest import DATA, SHAPE, text_overrides
 from tests.fake_runs import write_run
 from tests.tools.profiling.conftest import _forks
@@ -86,7 +86,7 @@ def workspace(tmp_path_factory):
 def test_command_succeeds(command, workspace, monkeypatch, capsys):
     folder, overrides = workspace
     monkeypatch.chdir(folder)
-    monkeypatch.setattr(preset, "list_tuned_paths", lambda: [folder / "tuned.yaml"])
+    monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [folder / "tuned.yaml"])
     # benchmark-throughput doubles the batch until it exceeds this share of the memory: after its first size.
     needed = estimate_run_memory(throughput.replace_micro_batch_size(compose_config(shlex.split(TINY)), 4), "cpu")
     monkeypatch.setattr(throughput, "LARGEST_MEMORY_SHARE", needed / read_total_memory(torch.device("cpu")))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from llama_c4.analysis.alignment import AlignmentStudy
-from llama_c4.analysis.partial_results import Part
+from llama_c4.analysis.measurement import Part
 from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
 from llama_c4.launch.manifest import read_manifest

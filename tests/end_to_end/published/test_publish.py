@@ -21,8 +21,8 @@ from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.data.fixed_set_files import open_fixed_set
 from llama_c4.run.loading.inference import load
-from llama_c4.run.published import export_run
-from llama_c4.run.published.export_run import choose_subfolder
+from llama_c4.run.published import export as export_run
+from llama_c4.run.published.export import choose_subfolder
 from llama_c4.runtime.atomic_io import atomic_write_files
 from llama_c4.studies.published.dataset_card import ANALYSIS_DESCRIPTIONS
 from tests.end_to_end.conftest import ROOT, micro_overrides

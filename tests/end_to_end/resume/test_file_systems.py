@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from llama_c4.commands.error_handling import run_with_error_handling
+from llama_c4.commands.command import run_with_error_handling
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
 from llama_c4.launch.local import LocalCluster

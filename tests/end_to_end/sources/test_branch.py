@@ -16,7 +16,7 @@ from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.run.packed_runs import PackedRun
 from llama_c4.run.train import run_training
-from llama_c4.storage.checkpoint.origin import read_origin
+from llama_c4.storage.checkpoint.json_records import read_origin
 from llama_c4.storage.checkpoint.run_folder import read_status
 from tests import custom_models
 from tests.end_to_end.conftest import Command, Start

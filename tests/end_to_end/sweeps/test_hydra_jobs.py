@@ -136,7 +136,7 @@ def test_the_runs_of_a_campaign_apply_everything(lab):
 
 @pytest.mark.slow
 def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):
-    monkeypatch.setattr("llama_c4.launch.sweeps.packed_sweep.plan_packs", lambda runs: [runs])
+    monkeypatch.setattr("llama_c4.launch.sweeps.in_process.plan_packs", lambda runs: [runs])
     pickler = "+hydra.callbacks.pickle._target_=hydra.experimental.callbacks.PickleJobInfoCallback"
     assert (
         main(["train", "-m", "hydra/launcher=packed", RECORDER, pickler, "+hydra.job.env_set.LAB=1", *lab, *GRID]) == 0

@@ -148,7 +148,7 @@ def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
 def test_edit_of_the_built_in_model_that_training_would_ignore_is_rejected(launch, monkeypatch, capsys):
     edited = (lambda self, x: self.w_down(self.w_gate(x).relu().square() * self.w_up(x))).__code__
     monkeypatch.setattr(llama.SwiGLU.forward, "__code__", edited.replace(co_qualname="SwiGLU.forward"))
-    monkeypatch.setattr("llama_c4.launch.sweeps.packed_sweep.plan_packs", lambda runs: [runs])  # no child process
+    monkeypatch.setattr("llama_c4.launch.sweeps.in_process.plan_packs", lambda runs: [runs])  # no child process
     assert launch([1e-3, 2e-3]) == 1
     assert "fused_llama.py" in capsys.readouterr().err and not find_folders()
 

@@ -15,8 +15,8 @@ from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import find_definition, load_definition, parse_definition
 from llama_c4.launch.campaign.driver import Campaign, build_stages
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.debug import DebugCluster
+from llama_c4.launch.stages import load_cluster
 from llama_c4.run.preparation import run_preparation
 from tests.data.small_corpus import configuration, write_rows
 from tests.end_to_end.conftest import BUDGET, SHAPE

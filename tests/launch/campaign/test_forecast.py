@@ -10,10 +10,10 @@ from llama_c4.config.identity import run_folder
 from llama_c4.launch.campaign import forecast
 from llama_c4.launch.campaign.definition import find_definition, load_definition, parse_definition
 from llama_c4.launch.campaign.driver import open_campaign
+from llama_c4.launch.campaign.forecast import build_target
+from llama_c4.launch.campaign.html_report import list_final_losses
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.select import select_slot
-from llama_c4.launch.campaign.summary_figure import list_final_losses
-from llama_c4.launch.campaign.targets import build_target
 from llama_c4.model.accounting import num_parameters
 from tests.launch.campaign import slots
 from tests.launch.campaign.conftest import run_through

@@ -13,7 +13,7 @@ from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.definition import load_definition, parse_definition
 from llama_c4.launch.campaign.driver import Campaign, build_stages, open_campaign
 from llama_c4.launch.campaign.results import read_results
-from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.stages import load_cluster
 from tests.launch.campaign.conftest import run_through, states
 from tests.launch.slurm.cluster import TestCluster
 

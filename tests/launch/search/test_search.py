@@ -10,7 +10,7 @@ import pytest
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from llama_c4.commands.error_handling import run_with_error_handling
+from llama_c4.commands.command import run_with_error_handling
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.search.search_space import read_search_space

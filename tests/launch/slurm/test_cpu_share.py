@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.slurm.cpu_share import add_cpu_share
-from llama_c4.launch.slurm.limits import check_stages
+from llama_c4.launch.slurm.limits import add_cpu_share, check_stages
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
 from tests.launch.stages import make_stage

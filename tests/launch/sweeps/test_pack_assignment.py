@@ -7,7 +7,7 @@ from pathlib import Path
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.launch.sweeps.pack_assignment import estimate_memory_fraction, measure_memory_fraction, plan_packs
+from llama_c4.launch.sweeps.in_process import estimate_memory_fraction, measure_memory_fraction, plan_packs
 from llama_c4.run.packed_runs import PackedRun
 from tests.end_to_end.conftest import micro_overrides
 

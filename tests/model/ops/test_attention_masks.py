@@ -11,8 +11,8 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.ops import attention_masks
-from llama_c4.model.ops.attention_masks import build_layer_masks, find_document_starts, find_segment_starts
+from llama_c4.model.ops import attention as attention_masks
+from llama_c4.model.ops.attention import build_layer_masks, find_document_starts, find_segment_starts
 from llama_c4.storage.checkpoint.huggingface import export_hugging_face
 from tests.tiny_llama import llama_config
 

@@ -13,7 +13,7 @@ from torch.nn.attention.flex_attention import BlockMask, create_block_mask, crea
 
 from llama_c4.model.llama import build_model
 from llama_c4.model.ops import attention
-from llama_c4.model.ops.attention_masks import build_layer_masks
+from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.model.speedrun import layers
 from tests.tiny_llama import llama_config
 from tests.tiny_speedrun import tiny_speedrun

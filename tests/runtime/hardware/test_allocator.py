@@ -9,15 +9,15 @@ import sys
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.hardware import allocator
-from llama_c4.runtime.hardware.allocator import configure_allocator
+from llama_c4.runtime.hardware import cpu_tuning
+from llama_c4.runtime.hardware.cpu_tuning import configure_allocator
 
 glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 
 PAGE_FAULT_SCRIPT = """
 import resource, sys
 import numpy as np
-from llama_c4.runtime.hardware.allocator import configure_allocator
+from llama_c4.runtime.hardware.cpu_tuning import configure_allocator
 configure_allocator(sys.argv[1], on_cpu=sys.argv[2] == "cpu")
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -52,7 +52,7 @@ def test_default_and_auto_on_gpu_leave_heap_unchanged() -> None:
 
 
 def test_without_glibc_auto_falls_back_and_retain_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(allocator.platform, "libc_ver", lambda: ("", ""))
+    monkeypatch.setattr(cpu_tuning.platform, "libc_ver", lambda: ("", ""))
     assert configure_allocator("auto", on_cpu=True) == "default"
     with pytest.raises(ConfigError, match=r"runtime.allocator=retain needs glibc.*set runtime.allocator=auto"):
         configure_allocator("retain", on_cpu=True)

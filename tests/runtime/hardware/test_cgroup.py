@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.runtime.hardware.cgroup import find_cgroups
-from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.cgroup import count_usable_cores, find_cgroups
 from llama_c4.runtime.hardware.memory import read_free_memory, read_total_memory
 from tests.control_groups import show_groups
 

@@ -15,8 +15,8 @@ import torch
 
 import llama_c4
 from llama_c4.config.errors import ConfigError, StoppedError
-from llama_c4.runtime.hardware import mkl
-from llama_c4.runtime.hardware.mkl import configure_mkl
+from llama_c4.runtime.hardware import cpu_tuning
+from llama_c4.runtime.hardware.cpu_tuning import configure_mkl
 from tests.end_to_end.conftest import micro_overrides
 
 has_avx512 = pytest.mark.skipif(
@@ -27,7 +27,7 @@ AVX512_BANNER = "(Intel(R) AVX-512)"
 
 MATMUL_SCRIPT = """
 import sys, torch
-from llama_c4.runtime.hardware.mkl import configure_mkl
+from llama_c4.runtime.hardware.cpu_tuning import configure_mkl
 if "late" in sys.argv:
     torch.ones(64, 64) @ torch.ones(64, 64)
 print("configured:", configure_mkl(sys.argv[1], on_cpu=sys.argv[2] == "cpu"))
@@ -77,7 +77,7 @@ def test_avx512_is_rejected_after_the_first_matmul() -> None:
 
 @has_avx512
 def test_unknown_mkl_version_is_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mkl, "TRAILING_CODE", b"\x85\xc0\x78\x01\x90")
+    monkeypatch.setattr(cpu_tuning, "TRAILING_CODE", b"\x85\xc0\x78\x01\x90")
     assert configure_mkl("auto", on_cpu=True) == "default"
     with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, .*MKL version.*runtime.mkl=auto"):
         configure_mkl("avx512", on_cpu=True)
@@ -91,20 +91,20 @@ def test_without_avx512_auto_falls_back_and_avx512_is_rejected(monkeypatch: pyte
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("first", "expected"), [("auto", mkl.UNKNOWN), ("avx512", mkl.YES)])
+@pytest.mark.parametrize(("first", "expected"), [("auto", cpu_tuning.UNKNOWN), ("avx512", cpu_tuning.YES)])
 def test_auto_patches_mkl_only_to_resume_a_run_that_used_the_patch(
     first: str, expected: int, micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flag = ctypes.c_int32()
-    monkeypatch.setattr(mkl, "_find_vendor_flag", lambda: flag)
-    monkeypatch.setattr(mkl, "_has_avx512", lambda: True)
+    monkeypatch.setattr(cpu_tuning, "_find_vendor_flag", lambda: flag)
+    monkeypatch.setattr(cpu_tuning, "_has_avx512", lambda: True)
 
     def train(*overrides: str) -> int:
-        flag.value = mkl.UNKNOWN  # as in a new process
+        flag.value = cpu_tuning.UNKNOWN  # as in a new process
         llama_c4.train(llama_c4.compose(*micro_overrides(micro_cache, tmp_path), *overrides))
         return flag.value
 
     with pytest.raises(StoppedError):
         train(f"runtime.mkl={first}", "training.stop_after_minutes=1e-9")
     assert train() == expected
-    assert train("run.on_finished=restart") == mkl.UNKNOWN
+    assert train("run.on_finished=restart") == cpu_tuning.UNKNOWN

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.storage.checkpoint import async_writer
+from llama_c4.storage.checkpoint import store
 from llama_c4.storage.checkpoint import store as store_module
 from llama_c4.storage.checkpoint.format import read_checkpoint
 from llama_c4.storage.checkpoint.store import CheckpointStore
@@ -120,7 +120,7 @@ def test_blocking_save_succeeds_after_a_failed_async_write(
 
 
 def test_low_memory_falls_back_to_synchronous_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(async_writer, "read_free_memory", lambda: 79)  # a copy takes 40 bytes
+    monkeypatch.setattr(store, "read_free_memory", lambda: 79)  # a copy takes 40 bytes
     run = MiniRun(tmp_path / "run")
     for update in (1, 2):
         run.train_to(update)

@@ -16,10 +16,10 @@ from llama_c4.config.schema import RescueConfig
 from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.storage.checkpoint import weights as weights_module
 from llama_c4.storage.checkpoint.epoch_checkpoint import read_epoch_weights
-from llama_c4.storage.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError, read_checkpoint, write_checkpoint
 from llama_c4.storage.checkpoint.header import Position
 from llama_c4.storage.checkpoint.weights import load_weights
+from llama_c4.training_plan import select_checkpoint_epochs
 
 from .parts import HEADER, MiniRun, Weights, header, list_files, training
 

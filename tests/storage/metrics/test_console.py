@@ -21,8 +21,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from llama_c4.storage.metrics.console import BarSink, GuardedStream, PlainSink, build_display, open_log, render_bar
-from llama_c4.storage.metrics.console_text import RemainingTimeEstimator, format_record
+from llama_c4.storage.metrics.console import (
+    BarSink,
+    GuardedStream,
+    PlainSink,
+    RemainingTimeEstimator,
+    build_display,
+    format_record,
+    open_log,
+    render_bar,
+)
 from llama_c4.storage.metrics.pack_console import PackDisplay
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
 from llama_c4.training_plan import TrainingPlan

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from llama_c4.storage.metrics import formatting
+from llama_c4.config import formatting
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from llama_c4.storage.metrics.best_validation import BestTracker
+from llama_c4.storage.metrics.logger import BestTracker
 from llama_c4.storage.metrics.records import FIELDS_BY_KIND, check_record, from_line, from_strict, to_line, to_strict
 
 from .runs import validation

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
-from llama_c4.studies.published.readers.nanogpt_dynamics import METRIC_NAMES, translate_statistics
+from llama_c4.studies.published.readers.nanogpt_fullbatch import METRIC_NAMES, translate_statistics
 from llama_c4.studies.recipes import recipes
 from llama_c4.studies.report.plotting.catalog import PLOTS, select_plots
 from llama_c4.studies.report.plotting.render import render_svg

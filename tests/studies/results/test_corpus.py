@@ -3,7 +3,7 @@
 import pytest
 
 from llama_c4.config.fields import leaves
-from llama_c4.studies.results.corpus import group_by_corpus, is_corpus_key
+from llama_c4.studies.results.final_losses import group_by_corpus, is_corpus_key
 from llama_c4.studies.results.run_summary import scan
 from tests.studies.fake_studies import write_study
 

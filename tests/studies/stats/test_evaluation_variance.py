@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.evaluation_variance import EvaluationNoise, add_evaluation_noise, estimate_evaluation_noise
+from llama_c4.studies.stats.sampling_error import EvaluationNoise, add_evaluation_noise, estimate_evaluation_noise
 from llama_c4.studies.stats.t_tests import Difference
 
 

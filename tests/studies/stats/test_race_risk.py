@@ -3,8 +3,7 @@
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.race import Race
-from llama_c4.studies.stats.race_risk import estimate_risk
+from llama_c4.studies.stats.race import Race, estimate_risk
 from llama_c4.studies.stats.seed_variance import SeedVariance
 from tests.studies.stats.real_losses import resample, simulation_error
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats import variance_components
-from llama_c4.studies.stats.variance_components import estimate_variance_components
+from llama_c4.studies.stats import seed_variance
+from llama_c4.studies.stats.seed_variance import estimate_variance_components
 
 
 def test_worked_values():
@@ -16,7 +16,7 @@ def test_worked_values():
 @pytest.mark.parametrize("truth", [(1, 1, 1), (4, 0, 1), (0.2, 0.2, 1)])
 def test_intervals_cover_the_true_fractions(truth, monkeypatch):
     # 4,000 samples estimate a 2.5% tail to ±0.25 points, well below the ±1.3 points of 300 studies.
-    monkeypatch.setattr(variance_components, "_NUM_SAMPLES", 4000)
+    monkeypatch.setattr(seed_variance, "_NUM_SAMPLES", 4000)
     random, covered, studies = np.random.default_rng(1), np.zeros(3), 300
     parts = np.array(truth) / sum(truth)
     for _ in range(studies):

@@ -14,7 +14,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.tools.parity import runner
 from llama_c4.tools.parity.cases import CASE_GROUPS, CASES, TOLERANCES
-from llama_c4.tools.parity.trace import Trace
+from llama_c4.tools.parity.runner import Trace
 from tests.end_to_end.conftest import SHAPE
 
 SMALL = [*SHAPE, "runtime.device=cpu", "runtime.threads=1"]

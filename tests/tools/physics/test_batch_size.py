@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.tools.physics.batch_size import count_updates_with_tuned_lr, measure_noise_scale_at_target
+from llama_c4.tools.physics.small_networks import count_updates_with_tuned_lr, measure_noise_scale_at_target
 
 
 @pytest.mark.slow

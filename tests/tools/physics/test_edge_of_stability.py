@@ -6,9 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.tools.physics.edge_of_stability import HIDDEN_SIZE, INPUT_SIZE, NUM_EXAMPLES, track_sharpness
 from llama_c4.tools.physics.figures import ADAM_OVERRIDES, build_optim_config
-from llama_c4.tools.physics.network import TanhNetwork
+from llama_c4.tools.physics.small_networks import HIDDEN_SIZE, INPUT_SIZE, NUM_EXAMPLES, TanhNetwork, track_sharpness
 
 
 @pytest.mark.slow

@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 from matplotlib.image import imread
 
 from llama_c4.studies.report.plotting.render import render_custom_png
-from llama_c4.tools.physics.edge_of_stability import SharpnessPoint
 from llama_c4.tools.physics.figures import draw_batches, draw_sharpness
+from llama_c4.tools.physics.small_networks import SharpnessPoint
 
 
 def test_plot_has_a_line_per_run_and_the_threshold() -> None:

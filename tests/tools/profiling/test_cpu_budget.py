@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.tools.profiling.cpu_budget import BenchmarkSize, fit_to_cpu_budget
+from llama_c4.tools.profiling.protocol import BenchmarkSize, fit_to_cpu_budget
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,8 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.tools.profiling.cpu_budget import BenchmarkSize
-from llama_c4.tools.profiling.protocol import TimingProtocol
-from llama_c4.tools.profiling.stopwatch import Stopwatch
-from llama_c4.tools.profiling.time_breakdown import PhaseTimer
+from llama_c4.tools.profiling.protocol import BenchmarkSize, TimingProtocol
+from llama_c4.tools.profiling.stopwatch import PhaseTimer, Stopwatch
 from llama_c4.trainer.engine import StepOutcome
 
 

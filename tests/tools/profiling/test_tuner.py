@@ -21,8 +21,8 @@ from llama_c4.config.overrides.from_config import format_override
 from llama_c4.run.build import check_tuning
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.parity.cases import TOLERANCES
-from llama_c4.tools.parity.trace import trace_losses
-from llama_c4.tools.profiling import preset, tuner
+from llama_c4.tools.parity.runner import trace_losses
+from llama_c4.tools.profiling import tuner
 from llama_c4.tools.profiling.figures import render_tuning_figure
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
@@ -56,7 +56,7 @@ def test_fastest_settings_become_a_preset_that_other_shapes_reject(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "runtime").mkdir()
-    monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
+    monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     monkeypatch.chdir(tmp_path)
     size = ["training.batch_tokens=64", "runtime.compile=false"]  # four sequences: one micro-batch size
     protocol = ["--warmup", "1", "--updates", "1", "--profile", "profile"]
@@ -129,12 +129,12 @@ def test_overrides_and_recipe_micro_batches_are_not_varied(monkeypatch: pytest.M
 
 def test_preset_contains_all_machine_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "runtime").mkdir()
-    monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
+    monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     monkeypatch.setattr(tuner, "measure_runs", lambda runs, protocol: {"run": {"tuned_for": "here"}})
     overrides = ["model=20m", "runtime=cpu", "runtime.threads=3", "runtime.attention=math"]
     settings = {"training.micro_batch_size": 4, "runtime.compile": False}
     result = run_candidate(overrides, settings, PROTOCOL).result["machine_settings"]
-    preset.save_preset(result | settings, rate=1.0, command="benchmark")
+    tuner.save_preset(result | settings, rate=1.0, command="benchmark")
     saved = read_preset_overrides(tmp_path)
     tuned = compose_config(["model=20m", *saved])
     trained, expected = get_machine_settings(tuned), get_machine_settings(compose_config(overrides))
@@ -146,7 +146,7 @@ def test_preset_falls_back_to_user_config_folder(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(conf_files.os, "access", lambda *_: False)
     conf_files.group_choices.cache_clear()
-    path = preset.save_preset({"runtime.threads": 3}, rate=1.0, command="benchmark")
+    path = tuner.save_preset({"runtime.threads": 3}, rate=1.0, command="benchmark")
     assert path == tmp_path / ".config/llama-c4/runtime/tuned.yaml"
     assert compose_config(["runtime=tuned"]).runtime.threads == 3
     conf_files.group_choices.cache_clear()
@@ -155,11 +155,11 @@ def test_preset_falls_back_to_user_config_folder(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.slow
 def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "runtime").mkdir()
-    monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
+    monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     recipe = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", "runtime.threads=1"]
     others = {"attention": "math", "loss": "chunked", "optimizer_kernel": "foreach"}
     settings = get_machine_settings(compose_config(recipe)) | {f"runtime.{key}": value for key, value in others.items()}
-    preset.save_preset(settings | {"training.micro_batch_size": 8}, rate=1.0, command="benchmark")
+    tuner.save_preset(settings | {"training.micro_batch_size": 8}, rate=1.0, command="benchmark")
     tuned = trace_losses(compose_config([*SHAPE, *DATA, *TUNABLE_BUDGET, *read_preset_overrides(tmp_path)]))
     differences = tuned.compute_differences(trace_losses(compose_config(recipe)))
     assert any(differences) and all(
@@ -169,7 +169,7 @@ def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch
 
 def test_suggested_command_keeps_the_recipe() -> None:
     overrides = ["model=20m", "training.batch_tokens=65536", "runtime=cpu", "runtime.threads=2"]
-    tuned_overrides = preset.build_tuned_overrides(overrides)
+    tuned_overrides = tuner.build_tuned_overrides(overrides)
     assert tuned_overrides == ["model=20m", "training.batch_tokens=65536", "runtime.precision=float32", "runtime=tuned"]
     tuned_config = compose_config([*tuned_overrides[:-1], "runtime=auto"])
     assert recipe_identity(tuned_config) == recipe_identity(compose_config(overrides))
@@ -202,7 +202,7 @@ def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyP
         return CandidateResult(settings, measured(settings, rate).result | fields)
 
     (tmp_path / "runtime").mkdir()
-    monkeypatch.setattr(preset, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
+    monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     monkeypatch.setattr(tuner, "run_candidate", candidate)
     options = {
         "tune_extra_settings": False,

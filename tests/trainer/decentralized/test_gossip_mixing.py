@@ -10,10 +10,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.trainer.decentralized import gossip_mixing
-from llama_c4.trainer.decentralized.gossip_mixing import consensus_distance, mix_
-from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, build_topology
-from llama_c4.trainer.decentralized.rounds import Dense, Mean, Neighbours, NoMixing, Round
+from llama_c4.trainer.decentralized import mixing
+from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, Dense, Mean, Neighbours, NoMixing, Round, build_topology
+from llama_c4.trainer.decentralized.mixing import consensus_distance, mix_
 from tests.trainer.decentralized.packed_configs import CUSTOM, SIZES, packed_config, supports
 
 CASES = [(name, n) for name in TOPOLOGIES for n in SIZES if name != "matrix" and supports(name, n)]
@@ -30,7 +29,7 @@ def type_name(value: object) -> str:
 @pytest.fixture
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use slices of a few columns, so that a small arena has many slices and a shorter last slice."""
-    monkeypatch.setitem(gossip_mixing.SLICE_ELEMENTS, "cpu", 24)
+    monkeypatch.setitem(mixing.SLICE_ELEMENTS, "cpu", 24)
 
 
 def random_arena(n: int, width: int = 37, dtype: torch.dtype = torch.float64) -> Tensor:
@@ -65,7 +64,7 @@ def test_slicing_does_not_change_the_result(
     unsliced, sliced = random_arena(3, width), random_arena(3, width)
     mix_(unsliced, round, gamma)
     np.testing.assert_allclose(unsliced.numpy(), reference_mix(round, sliced, gamma), rtol=0, atol=1e-12)
-    monkeypatch.setitem(gossip_mixing.SLICE_ELEMENTS, "cpu", 24)
+    monkeypatch.setitem(mixing.SLICE_ELEMENTS, "cpu", 24)
     mix_(sliced, round, gamma)
     torch.testing.assert_close(sliced, unsliced, rtol=0, atol=1e-14)
 

@@ -12,8 +12,14 @@ import pytest
 
 from llama_c4.config.schema import PackedConfig
 from llama_c4.config.validation.worker_rules import check_num_workers
-from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, CyclicTopology, build_topology
-from llama_c4.trainer.decentralized.rounds import Dense, Neighbours, NoMixing
+from llama_c4.trainer.decentralized.graphs import (
+    TOPOLOGIES,
+    CyclicTopology,
+    Dense,
+    Neighbours,
+    NoMixing,
+    build_topology,
+)
 from tests.trainer.decentralized.packed_configs import SIZES, expected_matrix, offsets, packed_config, supports
 
 ROOT = Path(__file__).resolve().parents[3]

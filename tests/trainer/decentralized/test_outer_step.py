@@ -9,11 +9,9 @@ import pytest
 import torch
 
 from llama_c4.config.schema import OuterConfig
-from llama_c4.trainer.decentralized.gossip_mixing import mix_
-from llama_c4.trainer.decentralized.graphs import build_topology
+from llama_c4.trainer.decentralized.graphs import Dense, build_topology
+from llama_c4.trainer.decentralized.mixing import count_bytes_sent, mix_
 from llama_c4.trainer.decentralized.outer_step import MixingSchedule, OuterOptimizer
-from llama_c4.trainer.decentralized.rounds import Dense
-from llama_c4.trainer.decentralized.traffic import count_bytes_sent
 from tests.trainer.decentralized.packed_configs import CUSTOM, packed_config
 
 

@@ -7,10 +7,9 @@ import pytest
 import torch
 
 from llama_c4.config.workers import select_rank_workers
-from llama_c4.trainer.decentralized import gossip_mixing
-from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, build_topology
-from llama_c4.trainer.decentralized.rounds import Dense, Neighbours
-from llama_c4.trainer.decentralized.routes import plan_routes
+from llama_c4.trainer.decentralized import mixing
+from llama_c4.trainer.decentralized.exchange import plan_routes
+from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, Dense, Neighbours, build_topology
 from tests.tiny_packed import packed_config
 
 N = 8
@@ -29,7 +28,7 @@ def list_rounds(name: str) -> list[Neighbours | Dense]:
 def test_ranks_send_each_needed_row_once_and_mix_by_the_matrix(
     name: str, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(gossip_mixing.SLICE_ELEMENTS, "cpu", 12)  # several slices, the last one shorter
+    monkeypatch.setitem(mixing.SLICE_ELEMENTS, "cpu", 12)  # several slices, the last one shorter
     x, n = torch.randn(N, 13, dtype=torch.float64, generator=torch.Generator().manual_seed(0)), N // size
     for round in list_rounds(name):
         matrix = round.matrix(N)
@@ -42,6 +41,6 @@ def test_ranks_send_each_needed_row_once_and_mix_by_the_matrix(
             received = x[[queues[source].pop(0) for source in route.sources]]
             assert not any(queues)
             rows = x[rank * n : (rank + 1) * n].clone()
-            gossip_mixing.mix_(rows, route.local_round, 0.7, received)
+            mixing.mix_(rows, route.local_round, 0.7, received)
             expected = 0.7 * torch.from_numpy(matrix) @ x + 0.3 * x
             torch.testing.assert_close(rows, expected[rank * n : (rank + 1) * n], rtol=0, atol=1e-14)

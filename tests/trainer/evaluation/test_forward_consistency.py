@@ -13,8 +13,7 @@ from torch import nn
 from llama_c4.data.cache import TokenCache
 from llama_c4.runtime.device_and_precision import Precision
 from llama_c4.runtime.seeding import get_rng_state
-from llama_c4.trainer.evaluation.forward_consistency import ForwardPasses
-from llama_c4.trainer.evaluation.probe import ForwardConsistencyProbe
+from llama_c4.trainer.evaluation.probe import ForwardConsistencyProbe, ForwardPasses
 from llama_c4.trainer.evaluation.validation import evaluate_blocks
 from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, write_cache

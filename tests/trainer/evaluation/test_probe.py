@@ -15,8 +15,7 @@ from llama_c4.config.errors import DataError, TrainingError
 from llama_c4.config.schema import EvaluationConfig
 from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.trainer.evaluation.probe import SubsetProbe, TrainingSampleProbe, run_final_validation
-from llama_c4.trainer.evaluation.validation import evaluate_blocks
-from llama_c4.trainer.evaluation.validator import Validator
+from llama_c4.trainer.evaluation.validation import Validator, evaluate_blocks
 from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, small_tokens, write_cache
 from tests.trainer.evaluation.tiny import TinyModel, runtime

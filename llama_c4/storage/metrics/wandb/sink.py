@@ -7,6 +7,11 @@ warning. `metrics.jsonl` has every record, and `rebuild_wandb` uploads it as a c
 Each resume of a run starts a new attempt, and all attempts share one W&B id. W&B drops records at steps that it has
 already passed. Each record therefore has a unique, increasing step, and a record that is recomputed after a resume gets
 its original step. Each offline attempt writes a separate `offline-run-*` folder, and `wandb sync` merges them.
+
+Add results that are computed after training to the summary of a run's existing W&B run.
+
+They do not go to the history, because W&B's steps only increase: rows after the last step would make it drop the
+records of a resumed or extended run.
 """
 
 from __future__ import annotations
@@ -21,21 +26,25 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, cast
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.storage.metrics.records import Record
-from llama_c4.storage.metrics.scalars import read_history, select_scalars
+from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
+from llama_c4.storage.metrics.records import Record, read_history, select_scalars
 from llama_c4.storage.metrics.wandb import process as wandb_process
-from llama_c4.storage.metrics.wandb.environment import build_process_environment, read_variable
+from llama_c4.storage.metrics.wandb.process import SHUTDOWN_SECONDS
 from llama_c4.storage.metrics.wandb.run_identity import (
     DEFAULT_PROJECT,
     WandbRun,
     apply_settings,
     build_init_arguments,
+    build_process_environment,
+    read_mode,
     read_run,
+    read_variable,
 )
 
 CLOSE_SECONDS = 8.0
@@ -333,3 +342,20 @@ def _read_run_id(run_dir: Path) -> str:
         return str(json.loads((run_dir / "status.json").read_bytes())["run_id"])
     except (OSError, ValueError, KeyError) as error:
         raise CheckpointError(f"{run_dir / 'status.json'} has no run_id ({error}). Expected a run folder.") from error
+
+
+def update_summary(run_dir: Path, values: Mapping[str, float | None]) -> None:
+    """Add values to the summary. Do nothing if the run has not logged to W&B, or WANDB_MODE disables it.
+
+    Raises:
+        TrainingError: The run is training, or W&B failed.
+        UserError: A file of the run, or WANDB_MODE, is invalid.
+    """
+    run = read_run(run_dir)
+    if run is None or (mode := read_mode() or run.mode) == "off":
+        return
+    if is_locked(run_dir / LOCK_FILE):
+        raise TrainingError(f"{run_dir} is training, and its W&B run takes only one writer")
+    # An offline process cannot read the earlier summary, so repeat it, or `wandb sync` could replace it.
+    latest = {key: value for record in read_history(run_dir) for key, value in select_scalars(record).items()}
+    upload_records(run_dir, replace(run, mode=mode), [], summary={**latest, **values}, seconds=SHUTDOWN_SECONDS)

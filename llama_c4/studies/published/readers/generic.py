@@ -10,10 +10,12 @@ from itertools import pairwise
 from typing import Any
 
 from llama_c4.storage.checkpoint.paths import SCALARS_FILE
-from llama_c4.studies.published.readers.files import RESULT_FILE, Row, RunFiles
 from llama_c4.studies.published.readers.foreign_run import (
+    RESULT_FILE,
     UNKNOWN_STATE,
     ForeignRun,
+    Row,
+    RunFiles,
     keep_latest,
     make_dynamics_record,
     make_record,

@@ -12,8 +12,16 @@ from typing import Any
 
 from llama_c4.storage.checkpoint.paths import STATUS_FILE
 from llama_c4.storage.metrics.records import build_worker_fields
-from llama_c4.studies.published.readers.files import ENVIRONMENT_FILE, RESULT_FILE, Row, RunFiles
-from llama_c4.studies.published.readers.foreign_run import UNKNOWN_STATE, ForeignRun, keep_latest, rename_settings
+from llama_c4.studies.published.readers.foreign_run import (
+    ENVIRONMENT_FILE,
+    RESULT_FILE,
+    UNKNOWN_STATE,
+    ForeignRun,
+    Row,
+    RunFiles,
+    keep_latest,
+    rename_settings,
+)
 
 RESOLVED_FILE = "resolved.yaml"
 

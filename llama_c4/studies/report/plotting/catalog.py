@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from llama_c4.storage.metrics import formatting
+from llama_c4.config import formatting
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from llama_c4.studies.report.plotting.spec import BYTES_AXIS_LABEL, Layer, Plot
 from llama_c4.studies.results.run_summary import RunSummary

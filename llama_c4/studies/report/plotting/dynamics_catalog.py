@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from llama_c4.storage.metrics import formatting
+from llama_c4.config import formatting
 from llama_c4.studies.report.plotting.curves import Curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
 from llama_c4.studies.results.dynamics_records import subsample_rows

@@ -2,28 +2,31 @@
 
 Inline SVG keeps text as text and uses CSS variables for colours (`var(--ink)`), so one drawing serves both the light
 and the dark theme. matplotlib's global state is left unchanged.
+
+Select installed fallback fonts for characters that the default font lacks.
+
+Convert SVG files to inline elements that use the page's colours and fonts and do not clash with each other.
 """
 
 from __future__ import annotations
 
 import io
+import re
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 
 from matplotlib import style
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontManager, get_font
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from llama_c4.storage.metrics import formatting
-from llama_c4.studies.report.markup import Markup
-from llama_c4.studies.report.plotting.axes import CurvePainter
-from llama_c4.studies.report.plotting.curves import MAX_POINTS
-from llama_c4.studies.report.plotting.fonts import escape_missing_glyphs, select_font_families
-from llama_c4.studies.report.plotting.grouping import Line, build_lines
-from llama_c4.studies.report.plotting.inline_svg import inline_svg
-from llama_c4.studies.report.plotting.legend import add_legend, list_legend_labels
+from llama_c4.config import formatting
+from llama_c4.studies.report.markup import Markup, element
+from llama_c4.studies.report.plotting.axes import CurvePainter, add_legend, list_legend_labels
+from llama_c4.studies.report.plotting.curves import MAX_POINTS, Line, build_lines
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
 from llama_c4.studies.report.plotting.spec import (
     BYTES_AXIS_LABEL,
@@ -244,3 +247,56 @@ def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) 
         bottom=(3.3 * layout.font + below) / height,
     )
     axes.yaxis.set_label_coords(-(left - 1.5 * layout.font) / (width - left - 1.2 * layout.font), 0.5)
+
+
+DEFAULT_FONT = "DejaVu Sans"
+"""Bundled with matplotlib, so figures look the same on every machine."""
+
+
+def select_font_families(texts: Sequence[str]) -> tuple[list[str], set[str]]:
+    """Return the font families that cover the texts, default font first, and the characters that no font covers."""
+    missing = {char for text in texts for char in text} - _read_charset(findfont(FontProperties(family=[DEFAULT_FONT])))
+    families = [DEFAULT_FONT]
+    for name, path in sorted({(font.name, font.fname) for font in fontManager.ttflist if _is_regular(font)}):
+        if missing and (covered := missing & _read_charset(path)):
+            families.append(name)
+            missing -= covered
+    return families, missing
+
+
+def _is_regular(font: FontEntry) -> bool:
+    """Check whether a font is its family's regular face. Last Resort is excluded: its glyphs are placeholders."""
+    return font.style == "normal" and font.weight == 400 and not font.name.startswith("Last Resort")
+
+
+@cache
+def _read_charset(path: str) -> set[str]:
+    return {chr(code) for code in get_font(path).get_charmap()}
+
+
+def escape_missing_glyphs(text: str, missing: set[str]) -> str:
+    r"""Replace the characters in `missing` with escape sequences, such as \u6a21."""
+    return "".join(char.encode("unicode_escape").decode() if char in missing else char for char in text)
+
+
+def inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
+    """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
+
+    Args:
+        svg_text: Contents of the file. They are not escaped, so they must not contain untrusted text.
+        colours: CSS variable name → its placeholder colour in the file.
+        prefix: Prepended to every id, since ids must be unique within the page.
+        titles: Group id → tooltip text, which is escaped.
+    """
+    drawing = svg_text[svg_text.index("<svg") :]
+    drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)
+    drawing = re.sub(r"font-family: [^;\"]*;?\s*", "", drawing)
+    drawing = re.sub(r'(\bid="|xlink:href="#|url\(#)', rf"\g<1>{prefix}", drawing)
+    for name, colour in colours.items():
+        drawing = drawing.replace(colour, f"var(--{name})")
+    for group, title in titles.items():
+        start = f'<g id="{prefix}{group}">'
+        drawing = drawing.replace(start, start + element("title", title))
+    return Markup(
+        re.sub(r'<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1" aria-hidden="true">', drawing, count=1)
+    )

@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from llama_c4.studies.report.plotting.curves import (
     Band,
     Curve,
+    Line,
     average_curves,
     compute_ci_bands,
     extract_communication_curve,
     extract_curve,
     trim_start,
 )
-from llama_c4.studies.report.plotting.grouping import Line
-from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.run_summary import RunSummary
 
 POINTS_PER_INCH = 72

@@ -16,8 +16,14 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.launch.campaign.candidates import adapt_to_campaign
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.wandb_agent import is_standalone_call
-from llama_c4.storage.metrics.wandb.environment import read_tags, read_variable
-from llama_c4.storage.metrics.wandb.run_identity import WandbRun, build_init_arguments, resolve_run, save_run
+from llama_c4.storage.metrics.wandb.run_identity import (
+    WandbRun,
+    build_init_arguments,
+    read_tags,
+    read_variable,
+    resolve_run,
+    save_run,
+)
 
 
 def set_variables(monkeypatch: pytest.MonkeyPatch, **values: object) -> None:

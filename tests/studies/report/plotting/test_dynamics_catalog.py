@@ -10,8 +10,8 @@ import pytest
 
 from llama_c4.studies.report.html import write_report
 from llama_c4.studies.report.plotting.catalog import select_plots
+from llama_c4.studies.report.plotting.curves import build_lines
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from llama_c4.studies.report.plotting.grouping import build_lines
 from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
 from llama_c4.studies.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot
 from llama_c4.studies.results.dynamics_records import load_dynamics

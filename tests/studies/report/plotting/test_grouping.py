@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from llama_c4.studies.report.plotting.catalog import PLOTS
-from llama_c4.studies.report.plotting.grouping import MAX_LINES, build_lines, select_plotted_runs
-from llama_c4.studies.results.corpus import group_by_corpus
+from llama_c4.studies.report.plotting.curves import MAX_LINES, build_lines, select_plotted_runs
+from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import build_run_labels
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from llama_c4.studies.run_table import sort_by_rank

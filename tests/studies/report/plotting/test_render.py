@@ -11,9 +11,8 @@ import matplotlib
 import pytest
 
 from llama_c4.studies.report.plotting.catalog import PLOTS, select_plots
-from llama_c4.studies.report.plotting.fonts import select_font_families
-from llama_c4.studies.report.plotting.grouping import build_lines
-from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
+from llama_c4.studies.report.plotting.curves import build_lines
+from llama_c4.studies.report.plotting.render import render_figure_file, render_svg, select_font_families
 from llama_c4.studies.report.plotting.spec import LAYOUTS, NARROW_LAYOUT, WIDE_LAYOUT, Plot
 from llama_c4.studies.results.labels import shorten_names
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan

@@ -1,0 +1,215 @@
+"""The Python API: compose a config, prepare its data, and train one run or a sweep.
+
+It runs the same code as the commands and logs the same messages, but raises exceptions instead of exiting.
+`llama_c4.run` and `llama_c4.launch` are imported inside the functions, after validation, so that a config error is
+reported without waiting for NumPy, tokenizers and torch.
+"""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from omegaconf import DictConfig
+
+from llama_c4.config.compose import check_single_run, compose_config, load_config
+from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.config.composition.hydra_compose import merge_defaults
+from llama_c4.config.composition.hydra_node import RUN_DIRS, reject_hydra_overrides
+from llama_c4.config.conf_files import join_config_dir_args
+from llama_c4.config.errors import CheckpointError, ConfigError, StoppedError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.legacy_presets import apply_legacy_presets
+from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import check_first_job
+from llama_c4.log import get_logger
+from llama_c4.runtime.distributed.torchrun_env import read_rank_info, report_errors_on_rank_zero, share_startup_errors
+from llama_c4.runtime.process_state import defer_interrupts, fast_torch_import, preload_dynamo, restore_process_state
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.storage.checkpoint.paths import find_run_folder
+
+logger = get_logger(__name__)
+
+
+@restore_process_state()
+def prepare(config: RunConfig | DictConfig) -> Path:
+    """Build a run's token cache, or check the existing cache, and return its folder.
+
+    All ranks of a distributed script may call it: one rank builds the cache, and the others wait for it.
+
+    Raises:
+        UserError: The corpus, the tokenizer or the existing cache cannot be used.
+    """
+    from llama_c4.run.preparation import run_preparation
+
+    config = to_run_config("prepare", config)
+    run_preparation(config, verify=False)
+    return Path(config.data.cache_dir)
+
+
+@restore_process_state()
+def train(config: RunConfig | DictConfig) -> Path:
+    """Train a run until its token budget is used up, and return the run folder. A stopped run is resumed.
+
+    Ctrl-C or a notebook's stop button saves a checkpoint and stops training; repeat the call to resume. Only the main
+    thread receives signals, so use `training.stop_after_minutes` in other threads.
+
+    Raises:
+        KeyboardInterrupt: Training was stopped by Ctrl-C.
+        UserError: Training cannot start, for example because the token cache is missing.
+        TrainingError: Training failed, or was stopped by a time limit or another signal (`StoppedError`). The run
+            folder records the reason.
+    """
+    from llama_c4.run.wandb_agent import is_standalone_call, is_sweep_trial, train_trial
+
+    # A standalone call is outside any multirun or active W&B run. A sweep trial is a process started by `wandb agent`.
+    config, standalone = to_run_config("train", config), is_standalone_call()
+    if standalone and is_sweep_trial(config):
+        exit_code, folder = train_trial(config, lambda trial_config: _train_config(trial_config, standalone=True))
+    else:
+        exit_code, folder = _train_config(config, standalone=standalone), run_folder(config)
+    if exit_code == EXIT_INTERRUPTED:
+        raise KeyboardInterrupt(f"{folder}: stopped; repeat the call to resume")
+    if exit_code:
+        raise StoppedError(f"{folder}: stopped; repeat the call to resume")
+    return folder
+
+
+@share_startup_errors()
+def _train_config(config: RunConfig, *, standalone: bool) -> int:
+    from llama_c4.run.checks import check_run
+    from llama_c4.run.hydra.job import describe_job, run_hydra_job
+    from llama_c4.run.state import inspect_run
+
+    try:
+        overrides = to_overrides(config)
+    except ConfigError:  # not expressible as overrides, so messages cannot suggest a command
+        overrides = None
+    inputs = check_run(inspect_run(config), overrides)
+    with defer_interrupts():
+        run_training = _import_run_training()
+        from llama_c4.runtime.torch_modes import default_torch_modes
+    with default_torch_modes():
+        return run_hydra_job(
+            describe_job(config, overrides or []), lambda: run_training(config, inputs=inputs, standalone=standalone)
+        )
+
+
+def train_single_run(overrides: Sequence[str]) -> int:
+    """Train the run that the overrides describe, and return the exit code."""
+    with report_errors_on_rank_zero():
+        check_single_run(overrides)
+        config = apply_legacy_presets(compose_config(overrides), overrides)
+        from llama_c4.run.checks import check_run
+        from llama_c4.run.hydra.job import describe_job, run_hydra_job
+        from llama_c4.run.state import inspect_run
+        from llama_c4.run.wandb_agent import is_sweep_trial, run_agent_command
+
+        def train(config: RunConfig) -> int:
+            inputs = check_run(inspect_run(config), overrides)  # reports its errors before torch is imported
+            job = describe_job(config, overrides)
+            return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
+
+        return run_agent_command(config, train) if is_sweep_trial(config) else train(config)
+
+
+@report_errors_on_rank_zero()
+def train_sweep(overrides: Sequence[str]) -> int:
+    """Train every run of a sweep, and return the exit code."""
+    check_first_job(overrides)
+    from llama_c4.launch.sweeps.sweep import run_sweep
+
+    return run_sweep(
+        list(overrides), train=lambda config, inputs: _import_run_training()(config, inputs=inputs, in_sweep=True)
+    )
+
+
+def resume_run(folder: Path, overrides: Sequence[str]) -> int:
+    """Resume a run from its latest checkpoint, and return the exit code.
+
+    A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved values of that key and of
+    `run.code_change` are ignored.
+
+    Args:
+        folder: A run folder, or a run that was exported as a dataset.
+        overrides: Value overrides of the saved configuration.
+
+    Raises:
+        CheckpointError: The path is a checkpoint instead of a run folder, or the overrides change a setting that
+            affects the results.
+    """
+    from llama_c4.run.checks import check_run
+    from llama_c4.run.hydra.job import describe_resumed_job, run_hydra_job
+    from llama_c4.run.published.import_run import resolve_resume_folder
+    from llama_c4.run.state import inspect_run, prepare_folder, skip_run
+
+    folder = resolve_resume_folder(folder)
+    enclosing_run = None if (folder / "status.json").is_file() else find_run_folder(folder)
+    if enclosing_run is not None:
+        raise CheckpointError(
+            f"--resume={folder}: expected a run folder, because a run resumes from its latest checkpoint. "
+            f"Use --resume {enclosing_run}, or start a new run from this checkpoint with training.branch_from={folder}"
+        )
+    with report_errors_on_rank_zero():
+        launched = ["runtime.processes=1"] if read_rank_info().size > 1 else []
+        config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *launched, *overrides])
+        if (inputs := check_run(state := inspect_run(config, folder), None)) is None:
+            if read_rank_info().rank == 0:
+                prepare_folder(state)
+            return skip_run(state)
+        return run_hydra_job(
+            describe_resumed_job(config, folder),
+            lambda: _import_run_training()(config, inputs=inputs, resume=folder, standalone=True),
+        )
+
+
+def _import_run_training() -> Callable[..., int]:
+    """Import and return `run.train.run_training`. This imports torch, which takes seconds."""
+    with fast_torch_import():
+        preload_dynamo()
+        from llama_c4.run.train import run_training
+
+    return run_training
+
+
+def compose(*words: str) -> RunConfig:
+    """Compose and validate the configuration of a run.
+
+    Args:
+        words: Hydra overrides, as given to `llama-c4 train`: `"model=50m", "optim.lr=1e-3"`.
+
+    Returns:
+        Nested frozen dataclasses, accessed as in `config.optim.lr`.
+
+    Raises:
+        UserError: The configuration is invalid. The message lists every error.
+    """
+    if not all(isinstance(arg, str) for arg in words):
+        raise ConfigError(
+            "compose() takes each override as a separate string: compose('model=50m', 'optim.lr=1e-3'), or "
+            "compose(*LIST)"
+        )
+    overrides = join_config_dir_args(words)
+    reject_hydra_overrides(overrides, "compose()", allowed=RUN_DIRS)
+    config = apply_legacy_presets(compose_config(overrides), overrides)
+    files = merge_defaults(read_overrides(overrides))[0].files
+    # Skip `_cli`, the Hydra settings of llama_c4's own command line, and sweep files.
+    file_keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
+    if ignored_keys := sorted(key for key in file_keys - {*RUN_DIRS} if key.startswith("hydra.")):
+        logger.warning(
+            f"{', '.join(ignored_keys)}: ignored by compose(). Only `llama-c4 train` applies Hydra settings."
+        )
+    return config
+
+
+def to_run_config(caller: str, config: object) -> RunConfig:
+    """Convert the argument of the API function named `caller` to a `RunConfig`."""
+    if isinstance(config, DictConfig):
+        return convert_dict_config(config)
+    if not isinstance(config, RunConfig):
+        example = f"{caller}(compose('experiment=demo'))"
+        raise ConfigError(f"{caller}({reprlib.repr(config)}): expected a DictConfig or a RunConfig, as in {example}")
+    return config

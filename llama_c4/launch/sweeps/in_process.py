@@ -1,0 +1,170 @@
+"""Group the runs of a sweep into packs (runs trained together in one process) that fit in memory.
+
+The `basic` launcher: train the jobs one after another in this process.
+
+The `packed` launcher: train a sweep's jobs on this machine, in as few packs as memory allows.
+
+A pack is a group of compatible runs that train simultaneously in one process, batched on one device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from llama_c4.config.errors import RankLostError
+from llama_c4.config.formatting import format_count
+from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import Job
+from llama_c4.config.workers import num_workers
+from llama_c4.config.world import read_rank_info
+from llama_c4.log import get_logger
+from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.estimate import build_run_plan, estimate_run_memory
+from llama_c4.run.hydra.description import describe_jobs
+from llama_c4.run.hydra.job import HydraJob, activate_jobs, run_hydra_job
+from llama_c4.runtime.child_process import run_in_child_process
+from llama_c4.runtime.outcome import JobOutcome, run_job
+
+if TYPE_CHECKING:
+    from llama_c4.run.packed_runs import PackedRun
+
+logger = get_logger(__name__)
+
+MemoryFraction = Callable[[RunConfig], float | None]
+"""Maps a pack's config to the fraction of device memory that it needs, or None if that is unknown."""
+
+SAFE_FRACTION = 0.5
+"""A pack estimated at up to this fraction fits without a measurement, since estimates are accurate to about ±33%."""
+MAX_FRACTION = 0.9
+"""The largest fraction that a pack may use, leaving room for caches and other processes."""
+
+
+def plan_packs(
+    jobs: Sequence[PackedRun], *, estimate: MemoryFraction | None = None, measure: MemoryFraction | None = None
+) -> list[list[PackedRun]]:
+    """Group compatible runs into packs that fit in memory, keeping the order of the jobs within each pack.
+
+    If a pack is estimated to need more than half of the memory, its actual use is measured on one training step. A pack
+    that does not fit is split in half, recursively.
+
+    Args:
+        estimate: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
+        measure: Measures a pack's memory. By default this runs in a child process on this machine.
+    """
+    estimate, measure = (
+        estimate or partial(run_in_child_process, estimate_memory_fraction),
+        measure or partial(run_in_child_process, measure_memory_fraction),
+    )
+    groups: dict[str, list[PackedRun]] = {}
+    for job in jobs:
+        # Runs with equal keys can share a pack.
+        groups.setdefault(compute_pack_key(job.config) or job.label, []).append(job)
+    return [pack for group in groups.values() for pack in _split_to_fit(group, estimate, measure)]
+
+
+def _split_to_fit(jobs: list[PackedRun], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackedRun]]:
+    if len(jobs) == 1 or _fits(build_pack_config([job.config for job in jobs]), estimate, measure):
+        return [jobs]
+    middle = (len(jobs) + 1) // 2
+    return [*_split_to_fit(jobs[:middle], estimate, measure), *_split_to_fit(jobs[middle:], estimate, measure)]
+
+
+def _fits(config: RunConfig, estimate: MemoryFraction, measure: MemoryFraction) -> bool:
+    estimated = estimate(config)
+    if estimated is None or estimated <= SAFE_FRACTION:
+        return True
+    measured = measure(config) if estimated <= 1 else None
+    return measured is not None and measured <= MAX_FRACTION
+
+
+def estimate_memory_fraction(config: RunConfig) -> float | None:
+    """Estimate the fraction of device memory that a pack needs from its tensor sizes."""
+    from llama_c4.run.memory_fit import resolve_auto
+    from llama_c4.runtime.device_and_precision import build_runtime
+    from llama_c4.runtime.hardware.memory import read_total_memory
+
+    runtime = build_runtime(config.runtime)
+    total_bytes = read_total_memory(runtime.device)
+    return (
+        None
+        if total_bytes is None
+        else estimate_run_memory(resolve_auto(config, runtime), runtime.device.type) / total_bytes
+    )
+
+
+def measure_memory_fraction(config: RunConfig) -> float | None:
+    """Measure the fraction of device memory that one training step on random tokens uses; None if out of memory."""
+    import torch
+
+    from llama_c4.data.batch import Batch
+    from llama_c4.run.build import build_engine
+    from llama_c4.runtime.device_and_precision import build_runtime
+    from llama_c4.runtime.hardware.memory import read_peak_memory, read_total_memory
+
+    runtime, plan = build_runtime(config.runtime), build_run_plan(config)
+    shape = (num_workers(config.topology) or 1, config.training.micro_batch_size, config.model.context_length)
+    ids = torch.randint(0, config.model.vocab_size, shape, device=runtime.device)
+    total_bytes = read_total_memory(runtime.device)
+    try:
+        engine = build_engine(config, runtime, plan)
+        engine.accumulate(Batch(ids, ids, ids.numel()), plan.update(0))
+        engine.apply(0.0, plan.update(0))
+    except torch.OutOfMemoryError:
+        return None
+    peak = read_peak_memory(runtime.device)
+    return None if peak is None or total_bytes is None else peak / total_bytes
+
+
+Train = Callable[[RunConfig, RunInputs | None], int]
+"""Trains one config and returns the exit code. It gets the run's batch schedule and token cache if already built."""
+
+
+def run_basic_sweep(
+    jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train
+) -> Iterator[tuple[Job, JobOutcome]]:
+    """Train the jobs and yield their outcomes, until one is stopped."""
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    for job, hydra_job, inputs in zip(jobs, hydra_jobs, run_inputs, strict=True):
+        yield job, (outcome := train_job(job, hydra_job, partial(train, job.config, inputs), num_jobs=len(jobs)))
+        if outcome.state == "stopped":
+            return
+
+
+def train_job(job: Job, hydra_job: HydraJob, train: Callable[[], int], *, num_jobs: int) -> JobOutcome:
+    """Train one of `num_jobs` jobs in this process.
+
+    Raises:
+        RankLostError: A process that torchrun or srun started is lost, and every later job would wait for it.
+    """
+    logger.info(f"[{job.number + 1}/{num_jobs}] job {job.hydra_job_num}: {job.label}")
+    return run_job(
+        partial(run_hydra_job, hydra_job, train),
+        log_prefix=f"job {job.hydra_job_num} failed: ",
+        propagate=(RankLostError,) if read_rank_info().size > 1 else (),
+    )
+
+
+def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> Iterator[tuple[Job, JobOutcome]]:
+    """Train the jobs, packing compatible runs together, and yield their outcomes until a pack is stopped.
+
+    Raises:
+        ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
+    """
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    with activate_jobs(hydra_jobs, run_packed_sweep, packed=True):
+        from llama_c4.run.packed_runs import PackedRun, run_pack  # imports torch, so hydra.job.env_set comes first
+
+        job_by_label = {job.label: job for job in jobs}
+        runs = [PackedRun(job.label, job.config, inputs) for job, inputs in zip(jobs, run_inputs, strict=True)]
+        packs = plan_packs(runs)
+        sizes = ", ".join(str(len(pack)) for pack in packs)
+        logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")
+        for pack in packs:
+            logger.info(f"pack of {', '.join(f'job {job_by_label[run.label].number}' for run in pack)}")
+            outcomes = run_pack(pack)
+            yield from ((job_by_label[label], outcome) for label, outcome in outcomes.items())
+            if any(outcome.state == "stopped" for outcome in outcomes.values()):
+                return

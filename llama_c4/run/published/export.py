@@ -1,0 +1,315 @@
+"""Export a run and its dataset card for publication: `llama-c4 export RUN --as dataset`.
+
+If the run trains on a fixed set (a fixed subset of the training data), those tokens are exported too.
+
+Export a folder of runs as a dataset of tables: `llama-c4 export FOLDER --as dataset`.
+
+    runs.jsonl            one row per run: state, results and the settings that differ between runs
+    recipes.jsonl         one row per configuration (all seeds together): mean loss, confidence interval and runs
+    records.jsonl         the logged metrics of all runs, with `run` as in runs.jsonl
+    configs/RUN.yaml      each run's full config
+    README.md, SHA256SUMS
+
+Weights are not included. `llama-c4 export RUN --as dataset` exports one run with its checkpoints.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, cast
+
+from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
+from llama_c4.config.errors import CheckpointError, DataError, TrainingError
+from llama_c4.config.formatting import escape_markdown
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig, TextConfig
+from llama_c4.config.workers import check_model_selection
+from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
+from llama_c4.log import get_logger
+from llama_c4.model.accounting import num_parameters
+from llama_c4.run.build import open_trained_cache
+from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
+from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
+from llama_c4.runtime.atomic_io import (
+    atomic_folder,
+    atomic_write_files,
+    describe_write_error,
+    format_strict_json,
+    sync_file,
+)
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
+from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, PUBLISHED_ANALYSES, TOKENIZER_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.weights import load_weights
+from llama_c4.storage.metrics.records import to_line
+from llama_c4.studies.published.dataset_card import (
+    DatasetCard,
+    format_card_header,
+    format_run_section,
+    write_analyses_card,
+    write_card,
+)
+from llama_c4.studies.published.layout import copy_run, format_checksum_line, write_checksums
+from llama_c4.studies.recipes import build_recipe_rows
+from llama_c4.studies.results.labels import find_differing_keys
+from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, scan
+
+logger = get_logger(__name__)
+
+
+def export_run_dataset(run_dir: Path, to: Path) -> int:
+    """Export everything that a run has recorded.
+
+    Args:
+        run_dir: The run folder; an unfinished run is exported up to its current progress.
+        to: A new folder, or an earlier dataset export of a run, to which this run is added.
+    Raises:
+        CheckpointError: The run is missing or corrupt, has no checkpoint, or has several independent models
+            (`topology=identity`). Also raised if `to` exists but is not a dataset export, or already has this run's
+            subfolder.
+        DataError: The tokenized dataset that contains the fixed set is missing, or `to` has a different fixed set.
+        TrainingError: The export cannot be written.
+    """
+    if not (run_dir / "config.yaml").is_file() or not list_checkpoints(run_dir):
+        raise CheckpointError(f"{run_dir} is not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
+    config = load_config(run_dir)
+    check_model_selection(config.topology, None, source=run_dir)
+    card = _build_card(run_dir, choose_subfolder(config), config)
+    if (to / CHECKSUMS_FILE).is_file() and any(find_run_folders(to)):
+        with FolderLock(to):
+            try:
+                _add_run(run_dir, config, card, to)
+            except OSError as error:
+                raise TrainingError(describe_write_error(to, error, needed_bytes=0)) from error
+            finally:
+                (to / LOCK_FILE).unlink()  # do not publish the host name that the lock file contains
+        return 0
+    with create_dataset_export(to, source=run_dir) as temp_folder:
+        _write_run(run_dir, config, temp_folder / card.run, fixed_set=temp_folder / "dataset")
+        write_card(temp_folder, card)
+    return 0
+
+
+def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Path) -> None:
+    """Copy a run and its tokenizer to `folder`. Write its fixed set to `fixed_set`, or verify an existing copy."""
+    stored_weights = load_weights(run_dir)
+    if config.data.fixed_tokens is not None:
+        cache = open_trained_cache(config, stored_weights.header.cache_identity, checkpoint=stored_weights.path)
+        make_fixed_set(fixed_set, cache, FixedSetSpec.from_model(config.model, fixed_tokens=config.data.fixed_tokens))
+    files = {"config.json": format_strict_json(dataclasses.asdict(cast("Any", config))).encode()}
+    if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
+        try:
+            files |= serialize_tokenizer(find_tokenizer(config, stored_weights))
+        except (DataError, CheckpointError) as error:
+            logger.warning(f"exporting without a tokenizer, so the export cannot generate text: {error}")
+    copy_run(run_dir, folder)
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
+    if (folder / PUBLISHED_ANALYSES).exists():
+        write_analyses_card(folder / PUBLISHED_ANALYSES)
+
+
+def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> None:
+    """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums.
+
+    The run's subfolder is moved into place last. If the process is killed before that, repeating the command completes
+    the export.
+    """
+    staging, readme = to / ".export", to / "README.md"
+    shutil.rmtree(staging, ignore_errors=True)  # left by a killed export; the caller holds the lock
+    if (to / card.run).exists():
+        raise CheckpointError(f"{to / card.run}: already exists and will not be overwritten; choose another folder")
+    staging.mkdir()
+    try:
+        fixed_set_parent = to if (to / "dataset").exists() else staging
+        _write_run(run_dir, config, staging / card.run, fixed_set=fixed_set_parent / "dataset")
+        text, section = readme.read_bytes() if readme.exists() else b"", format_run_section(staging, card).encode()
+        if section not in text:
+            text += b"\n" + section
+        (staging / readme.name).write_bytes(text)
+        folders = [name for name in ("dataset", card.run) if (staging / name).exists()]
+        replaced_prefixes = (b"README.md\n", *(f"{name}/".encode() for name in folders))
+        lines = (line + b"\n" for line in (to / CHECKSUMS_FILE).read_bytes().splitlines())
+        # Each line has 64 hex digits, 2 spaces and the path.
+        checksum_lines = [line for line in lines if not line[66:].startswith(replaced_prefixes)]
+        for path in sorted(filter(Path.is_file, staging.rglob("*"))):
+            sync_file(path)
+            checksum_lines.append(format_checksum_line(path, staging).encode())
+        atomic_write_files({readme: text, to / CHECKSUMS_FILE: b"".join(checksum_lines)})
+        for name in folders:
+            (to / name).parent.mkdir(parents=True, exist_ok=True)
+            (staging / name).rename(to / name)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+    logger.info(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(checksum_lines)} files")
+
+
+@contextmanager
+def create_dataset_export(to: Path, *, source: Path) -> Iterator[Path]:
+    """Yield a temporary folder to fill, then add its checksums and atomically rename it to `to`.
+
+    Args:
+        source: The folder being exported, whose size is reported if the disk is full.
+    Raises:
+        CheckpointError: `to` already exists.
+        TrainingError: The export cannot be written.
+    """
+    try:
+        with atomic_folder(to) as temp_folder:
+            yield temp_folder
+            num_files = write_checksums(temp_folder)
+            for path in filter(Path.is_file, temp_folder.rglob("*")):
+                sync_file(path)
+    except FileExistsError as error:
+        raise CheckpointError(f"{to}: already exists and will not be overwritten; choose another folder") from error
+    except OSError as error:
+        source_bytes = sum(path.stat().st_size for path in source.rglob("*") if path.is_file())
+        raise TrainingError(describe_write_error(to, error, needed_bytes=source_bytes)) from error
+    logger.info(f"wrote {to}: {num_files} files; verify them with `sha256sum -c SHA256SUMS` in that folder")
+
+
+def choose_subfolder(config: RunConfig) -> str:
+    """Name the run's subfolder, following the layout of the published shawnghu/nanogpt-fullbatch runs.
+
+    A mini-batch run whose batch size differs from its model preset's goes in `batch_ladder/`.
+    """
+    batch_tokens, uses_fresh_data = config.training.batch_tokens, config.data.fixed_tokens is None
+    if is_batch_whole_set(config.data, config.training):
+        return "full_batch"
+    has_preset = not isinstance(config.model, CustomModelConfig)
+    if (
+        has_preset
+        and batch_tokens != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens
+    ):
+        return f"batch_ladder/batch_{batch_tokens}/{'fresh_data' if uses_fresh_data else 'fixed_set'}"
+    return "fresh_data" if uses_fresh_data else "small_batch_control"
+
+
+def _find_nearest_preset(model: ModelConfig) -> str:
+    """Find the `model=` choice of the same architecture with the most similar shape; runs do not store the choice."""
+    distances = {
+        name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE_FIELDS, shape, strict=True))
+        for shape, name in get_model_names().items()
+    }
+    is_speedrun = isinstance(model, SpeedrunConfig)
+    candidates = [name for name in distances if name.startswith("speedrun") == is_speedrun or distances[name] == 0]
+    return min(candidates, key=distances.__getitem__)
+
+
+def _build_card(run_dir: Path, name: str, config: RunConfig) -> DatasetCard:
+    title = run_dir.absolute().name
+    return DatasetCard(
+        title=title, run=name, settings=dict(_list_card_settings(config)), stored_dtype=config.dynamics.stored_dtype
+    )
+
+
+def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Yield the main settings for the dataset card, as (label, value) pairs."""
+    model, plan = config.model, build_run_plan(config)
+    yield "parameters", f"{num_parameters(model):,}"
+    shape = (
+        model.class_path
+        if isinstance(model, CustomModelConfig)
+        else f"{model.num_layers} layers, width {model.hidden_size}"
+    )
+    yield "model", f"{shape}, context {model.context_length}"
+    yield "data", config.data.name
+    if config.data.fixed_tokens is not None:
+        passes = plan.total_targets / config.data.fixed_tokens
+        yield "fixed set", f"{config.data.fixed_tokens:,} targets, read {passes:.4g} times"
+    yield "targets per update", f"{config.training.batch_tokens:,}"
+    yield "updates", f"{plan.num_updates:,}"
+    yield "optimizer", f"{config.optim.name}, lr {config.optim.lr}, schedule {config.lr_schedule.name}"
+    yield "seed", str(config.runtime.seed)
+
+
+README_TEMPLATE = """{header}
+{count} training runs of llama_c4.
+
+| file | content |
+| --- | --- |
+| `runs.jsonl` | one row per run: state, results (losses in nats per token) and the settings that differ |
+| `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
+| `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
+| `configs/RUN.yaml` | each run's full config, to reproduce it |
+
+```python
+import pandas as pd
+
+runs = pd.read_json("runs.jsonl", lines=True)
+records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffixes=("", "_of_run"))
+```
+
+The runs differ in: {keys}.
+
+`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.
+"""
+
+
+def export_study_dataset(folder: Path, to: Path) -> int:
+    """Export the tables of all runs in or below a folder. Unfinished runs are exported up to their current progress.
+
+    Args:
+        to: The folder to create.
+    Raises:
+        CheckpointError: There are no runs, a run is corrupt, or `to` already exists.
+        TrainingError: The export cannot be written.
+    """
+    runs = scan(folder)
+    if not runs:
+        raise CheckpointError(f"{folder} contains no run folder; `llama-c4 runs` lists the runs")
+    if errors := [error for run in runs for error in run.faults]:  # faults: error messages for corrupt files
+        raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
+    differing_keys = find_differing_keys([run.settings for run in runs])
+    with create_dataset_export(to, source=folder) as temp_folder:
+        (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, _build_recipe_rows(runs, folder))))
+        with (
+            (temp_folder / "runs.jsonl").open("wb") as runs_file,
+            (temp_folder / "records.jsonl").open("wb") as records_file,
+        ):
+            for run in runs:
+                name = _get_run_name(run.place, folder)  # place: the run's path as shown to the user
+                runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
+                records_file.writelines(to_line({"run": name, **record}) for record in run.metrics.read())
+                config_path = temp_folder / "configs" / f"{name}.yaml"
+                config_path.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(run.path / "config.yaml", config_path)
+        title = folder.resolve().name
+        listed_keys = ", ".join(map(escape_markdown, differing_keys)) or "only their seeds and names"
+        card = README_TEMPLATE.format(header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys)
+        (temp_folder / "README.md").write_text(card, encoding="utf-8")
+    return 0
+
+
+def _get_run_name(run: Path, folder: Path) -> str:
+    return run.resolve().relative_to(folder.resolve()).as_posix()
+
+
+def _build_recipe_rows(runs: Sequence[RunSummary], folder: Path) -> Iterator[dict[str, Any]]:
+    """Yield the rows of `llama_c4.recipes`, with run paths replaced by the names used in the other tables."""
+    for row in build_recipe_rows(runs):
+        yield row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]}
+
+
+def _build_run_row(name: str, run: RunSummary, keys: list[str]) -> dict[str, Any]:
+    return {
+        "run": name,
+        "state": run.state,
+        "final_loss": run.final_loss,
+        "subset_loss": run.subset_loss,
+        "best_subset_loss": run.best_subset_loss,
+        "update": run.update,
+        "targets": run.targets,
+        "total_targets": run.total_targets,
+        "num_parameters": run.num_parameters,
+        "targets_per_second": run.rate,
+        "training_seconds": run.seconds("training_seconds"),
+        "elapsed_seconds": run.seconds("elapsed_seconds"),
+        "peak_memory_bytes": run.peak_memory_bytes,
+        **{key: run.result[key] for key in ("bytes_sent", "wait_seconds") if key in run.result},
+        **{key: run.settings.get(key) for key in keys},
+    }

@@ -1,0 +1,198 @@
+"""Describe significance tests, their assumptions and sample sizes, with the same wording for every command.
+
+A `Contrast` is a test of the loss difference between two configurations (`recipes` in names and output). In field
+names, `freedom` means degrees of freedom, and `spread` is the standard deviation across seeds.
+
+Describe a study's ranking in sentences and table cells. A recipe is a configuration apart from its seeds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+
+from llama_c4.config import formatting
+from llama_c4.config.formatting import format_count
+from llama_c4.studies.diagnostics import find_outliers
+from llama_c4.studies.results.run_summary import SEED_KEY
+from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, max_sd_for_significance
+from llama_c4.studies.study import RankingEntry, Study
+from llama_c4.studies.table_formats import Cell, Number, Table, format_p
+
+TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
+
+
+def format_interval(interval: tuple[float, float] | None, spec: str = "+.4f") -> str:
+    """Format a confidence interval; empty if it is unknown."""
+    return "" if interval is None else f"[{interval[0]:{spec}}, {interval[1]:{spec}}]"
+
+
+def format_test(contrast: Contrast) -> str:
+    """Format a test for a sentence: `paired t-test, t(2) = 25.71, p = 0.0015`."""
+    diff = contrast.difference
+    statistic = "z" if math.isinf(diff.freedom) else f"t({round(diff.freedom, 1):g})"
+    return (
+        f"{diff.test}, {statistic} = {diff.t:.2f}, {'adjusted ' if contrast.recipes > 2 else ''}{format_p(contrast.p)}"
+    )
+
+
+def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
+    """Build the cells of `TEST_COLUMNS`; they are empty if there is no test."""
+    if contrast is None:
+        return [""] * len(TEST_COLUMNS)
+    diff = contrast.difference
+    bounds = [Number(end, "+.4f") for end in contrast.interval]
+    return [*bounds, Number(diff.t, ".2f"), Number(diff.freedom, ".1f"), Number(contrast.p, "p"), diff.test]
+
+
+def drop_redundant_columns(table: Table) -> Table:
+    """Drop the columns `t`, `failed` if no run failed, `test` if all rows use the same test, and any empty column."""
+    kept_columns = []
+    for column, name in enumerate(table.header):
+        values = {str(row[column]) for row in table.rows} - {""}
+        is_redundant = name == "t" or (name == "test" and len(values) == 1) or (name == "failed" and values == {"0"})
+        if not is_redundant and (values or not table.rows):
+            kept_columns.append(column)
+    return Table(
+        [table.header[i] for i in kept_columns], [[row[i] for i in kept_columns] for row in table.rows], table.notes
+    )
+
+
+def describe_methods(contrasts: Collection[Contrast]) -> str:
+    """Describe the tests and their assumptions. test_error_rates.py measures the quoted error rates."""
+    if not contrasts:
+        return "No significance test was possible."
+    tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))
+    num_configs = max(contrast.recipes for contrast in contrasts)
+    text = f"Final losses were compared by a two-sided {tests}, assuming independent seeds and normal errors."
+    if num_configs > 2:
+        text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {num_configs:,} recipes."
+    if "moderated" in tests and num_configs > 2:
+        return (
+            f"{text} Small variances were shrunk towards the variance of the best recipes. If variances or "
+            "correlations differ widely, the family-wise error rate exceeds 5% (7% in simulations with 3 seeds)."
+        )
+    if "moderated" in tests:
+        return (
+            f"{text} A recipe with few runs borrows variance from other runs. If its true sd is larger, the "
+            "false-positive rate exceeds 5% (10% in simulations of 16 against 3 runs with twice the sd)."
+        )
+    if any(contrast.difference.is_borrowed for contrast in contrasts):
+        return f"{text} The 5% false-positive rate holds only if all recipes have the same sd."
+    return text
+
+
+def describe_noise(seed_variance: SeedVariance, source: str = "") -> str:
+    """Format the standard deviation across seeds and how it was estimated.
+
+    `source` names the runs that it comes from, such as `stage 20m`.
+    """
+    if math.isinf(seed_variance.spread_freedom):
+        return f"{seed_variance.spread:.4f} (as given)"
+    estimator = "median-based" if seed_variance.is_moderated and seed_variance.recipes > 2 else "pooled"
+    origin = format_count(seed_variance.recipes, "recipe") + (source and f" of {source}")
+    text = f"{seed_variance.spread:.4f} ({estimator}, from {origin}, df = {seed_variance.spread_freedom:g})"
+    return (
+        f"{text}; the seed explains {seed_variance.share:.0%} of the variance"
+        if seed_variance.has_seed_effect
+        else text
+    )
+
+
+def describe_power(runner_up: Difference) -> str:
+    return f"{runner_up.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two"
+
+
+def advise_seeds(diff: Difference, num_seeds: int, equivalence_margin: float) -> str:
+    """Recommend a sample size for an inconclusive difference.
+
+    Args:
+        diff: The test of two configurations.
+        num_seeds: Seed count of the configuration that has fewer seeds.
+        equivalence_margin: Smallest loss difference that matters, in nats per token.
+    """
+    effect = max(equivalence_margin, abs(diff.mean))
+    required_seeds = diff.required_seeds(effect)
+    if required_seeds <= num_seeds and diff.detectable_effect <= effect:
+        plan = f"compare only these two recipes, on {max(3, num_seeds)} new seeds"
+    else:
+        plan = f"detecting {effect:.2g} needs about {max(required_seeds, num_seeds + 1):,} seeds per recipe in total"
+    return f"{plan} (run them all, then test once)"
+
+
+MAX_LISTED_NAMES = 5
+"""Maximum number of names in a sentence. The rest are summarized as a count."""
+CAPTION = (
+    "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
+    "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
+    "the best unless it is significantly worse."
+)
+"""Caption of a ranking table."""
+
+
+def format_loss_with_ci(entry: RankingEntry | None, *, digits: int = 4) -> str:
+    """Format the mean loss and its CI half-width: `3.5644 ± 0.0041`."""
+    if entry is None:
+        return formatting.MISSING_VALUE_TEXT
+    return f"{entry.loss:.{digits}f}" + ("" if entry.reach is None else f" ± {entry.reach:.4f}")
+
+
+def format_gap_to_best(entry: RankingEntry | None) -> str:
+    """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
+    if entry is None or not entry.behind:
+        return formatting.MISSING_VALUE_TEXT
+    if entry.behind_low is None or entry.behind_high is None or entry.p is None:
+        return f"{entry.behind:+.4f}"
+    return f"{entry.behind:+.4f} {format_interval((entry.behind_low, entry.behind_high))}, {format_p(entry.p)}"
+
+
+def format_list(names: Sequence[str]) -> str:
+    """Join names for a sentence, truncating a long list with `and N more`."""
+    remainder = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
+    return ", ".join(names[:MAX_LISTED_NAMES]) + remainder
+
+
+def summarize_ranking(study: Study) -> list[str]:
+    """Summarize a ranking in sentences; a single configuration gives none."""
+    if len(study.ranking) < 2:
+        return []
+    best, second = study.ranking[:2]
+    if study.noise is None:
+        last = max((seed for runs in study.losses.values() for seed in runs if isinstance(seed, int)), default=0)
+        largest_sd = max_sd_for_significance(second.behind, best.seeds, second.seeds)
+        return [
+            "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
+            f"with {SEED_KEY}={last + 1},{last + 2}.",
+            f"{best.recipe} is {second.behind:.4f} lower than the next, which would be significant if the sd across "
+            f"seeds were known to be less than {largest_sd:.4f}.",
+        ]
+    sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
+    if contenders := study.contenders:
+        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_list(contenders)}."]
+        sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_contender(study)}.")
+    sentences.append(
+        f"The lowest of {len(study.ranking)} means has a selection bias of about {study.selection_bias:.4f} "
+        "if all recipes are equal: rerun it on new seeds before reporting it."
+    )
+    return [*sentences, format_seed_variance(study)]
+
+
+def advise_on_contender(study: Study) -> str:
+    """Recommend how to decide between the best configuration and the next best that is not significantly worse."""
+    best, contender = study.ranking[0].recipe, study.contenders[0]
+    contrast = study.contrasts.get(contender)
+    if contrast is None or find_outliers(study.samples, study.noise).keys() & {best, contender}:
+        return "inspect the runs with outlying or identical losses before adding seeds"
+    if study.verdict(contender, "relevance") == "equal":
+        return f"choose either: they are equivalent within {DEFAULT_TIE_MARGIN:g}"
+    return advise_seeds(
+        contrast.difference, min(len(study.samples[best]), len(study.samples[contender])), DEFAULT_TIE_MARGIN
+    )
+
+
+def format_seed_variance(study: Study) -> str:
+    """State the standard deviation across seeds, which must be known, and its origin."""
+    assert study.noise is not None
+    return f"The sd across seeds is {describe_noise(study.noise, study.noise_source)}."

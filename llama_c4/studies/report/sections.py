@@ -1,0 +1,235 @@
+"""Show recorded scaling predictions and their scores on study cards and in reports.
+
+Render the report's table of configurations, with their mean losses across seeds and confidence intervals.
+
+In names and output, `recipe` means a configuration apart from its seeds. The subset loss is measured on a fixed subset
+of the validation split.
+
+Render the report section with the results of `llama-c4 evaluate --tasks`.
+
+Render the report section with the text that a model generated at the end of its run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from llama_c4.config import formatting
+from llama_c4.config.formatting import escape_control_characters, escape_markdown, format_compact
+from llama_c4.storage.metrics.records import read_json
+from llama_c4.studies.descriptions import CAPTION, format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
+from llama_c4.studies.report.plotting.palette import get_line_style
+from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout
+from llama_c4.studies.report.run_details import render_legend_key
+from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
+from llama_c4.studies.results.labels import find_differing_keys, format_setting_value, spell_key
+from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
+from llama_c4.studies.scaling.observations import observe
+from llama_c4.studies.scaling.prediction import Score
+from llama_c4.studies.scaling.records import (
+    CAVEAT,
+    ScoredRecord,
+    describe_record,
+    describe_score,
+    describe_target,
+    locate_records,
+    read_records,
+)
+from llama_c4.studies.stats.scaling import Z_95, extrapolate_size
+from llama_c4.studies.study import RankingEntry, Study
+from llama_c4.studies.table_formats import Cell, Number, Table
+from llama_c4.studies.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
+
+TITLE = "Predictions"
+PREDICTION_CAPTION = (
+    "Lines and bands: the predicted loss and its prediction interval. Open markers: the losses that the prediction "
+    "was made from. Filled markers: observed losses. × at the top: diverged."
+)
+
+
+def score_records(folder: Path, runs: Sequence[RunSummary]) -> list[ScoredRecord]:
+    """Score the predictions recorded in a folder against its runs."""
+    return (
+        read_records(folder, observe(Study.from_runs(runs)))
+        if folder.is_dir() and locate_records(folder).is_dir()
+        else []
+    )
+
+
+def format_predictions(records: Sequence[ScoredRecord]) -> list[str]:
+    """Format all predictions, including misses, as Markdown paragraphs; none if there is no record."""
+    parts = []
+    for record in records:
+        items = [f"* {escape_markdown(_describe(score))}" for score in record.scores]
+        parts += [escape_markdown(describe_record(record)), "\n".join(items)]
+    return [f"## {TITLE}", *parts, CAVEAT] if records else []
+
+
+def render_predictions(records: Sequence[ScoredRecord]) -> Markup:
+    """Render all predictions, including misses, and their figure as a section of a report."""
+    if not records:
+        return EMPTY_MARKUP
+    lists = [
+        join_markup(
+            element("p", describe_record(record)),
+            element("ul", [element("li", _describe(score)) for score in record.scores]),
+        )
+        for record in records
+    ]
+    figure = _render_figure([score for record in records for score in record.scores if score.prediction.interval])
+    return join_markup(element("h2", TITLE), lists, element("p.muted", CAVEAT), figure)
+
+
+def _describe(score: Score) -> str:
+    lines = ". ".join(f"{name.capitalize()}: {text}" for name, text in describe_score(score))
+    return f"{describe_target(score.prediction)}. {lines}."
+
+
+def _render_figure(scores: Sequence[Score]) -> Markup:
+    if not scores:
+        return EMPTY_MARKUP
+    charts = [element(f"div.{layout.name}", _draw_chart(scores, layout)) for layout in LAYOUTS]
+    legend = [
+        element("li", render_legend_key(index), element("span", describe_target(score.prediction)))
+        for index, score in enumerate(scores)
+    ]
+    parts = (
+        element("h3", "Loss by model size"),
+        charts,
+        element("ul.legend", legend),
+        element("figcaption", PREDICTION_CAPTION),
+    )
+    return element("div.plots", element("figure", *parts))
+
+
+def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:
+    from llama_c4.studies.report.plotting.render import render_custom_svg  # imports matplotlib, which takes a second
+
+    tooltips = {f"point-{index}": _describe(score) for index, score in enumerate(scores)}
+
+    def draw(axes: Any, colours: Mapping[str, str]) -> None:
+        axes.set_xscale("log")
+        ticks = set()
+        for index, score in enumerate(scores):
+            prediction, style = score.prediction, get_line_style(index)
+            colour, size = colours[style.colour], prediction.parameters
+            ticks |= {size, *(anchor for anchor, _ in prediction.anchors)}
+            if prediction.anchors and prediction.sd:
+                small, large = prediction.anchors
+                sizes = np.geomspace(large[0], size, 20)
+                curve = [extrapolate_size(small, large, n, prediction.seed_sd) for n in sizes]
+                means, sds = np.array([(point.mean, point.sd) for point in curve]).T
+                half_widths = Z_95 * (sds + prediction.sd - sds[-1])  # includes the error of a longer budget
+                axes.fill_between(sizes, means - half_widths, means + half_widths, color=colour, alpha=0.15, lw=0)
+                dashes = (0, style.dashes) if style.dashes else "-"
+                axes.plot([small[0], *sizes], [small[1], *means], color=colour, linestyle=dashes)
+                axes.plot(*zip(small, large, strict=True), style.marker, color=colour, fillstyle="none", markersize=7)
+            axes.plot([size, size], prediction.interval, color=colour, gid=f"point-{index}")
+            if score.observed == math.inf:
+                axes.plot(size, 0.97, "x", color=colour, transform=axes.get_xaxis_transform(), markersize=8)
+            elif score.observed is not None:
+                axes.plot(size, score.observed, style.marker, color=colour, markersize=7, gid=f"observed-{index}")
+        axes.set_xticks(sorted(ticks), [format_compact(tick) for tick in sorted(ticks)])
+        axes.set_xticks([], minor=True)
+        axes.set(xlabel="parameters", ylabel="nats per token")
+
+    return render_custom_svg("predictions", draw, layout, titles=tooltips)
+
+
+RANKING_COLUMNS = (("may be the best", ""), ("Δ loss", "number"))
+"""The columns that follow the loss in every ranking table."""
+
+
+def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
+    """Render one row per configuration, best first; empty if no configuration has several finished seeds."""
+    has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
+    get_loss, heading = (get_final_loss, "final loss") if has_final_loss else (get_final_subset_loss, "subset loss")
+    study = Study.from_runs(runs, get_loss)
+    if all(entry.seeds == 1 for entry in study.ranking):
+        return EMPTY_MARKUP
+    others = {}
+    if any(run.training_sample_loss is not None for run in runs):
+        others["training sample"] = Study.from_runs(runs, lambda run: run.training_sample_loss)
+        others["min subset loss"] = Study.from_runs(runs, lambda run: run.best_subset_loss)
+    keys = [key for key in find_differing_keys([r.settings for r in study.recipes]) if key not in (SEED_KEY, DATA_SEED)]
+    columns = [*((spell_key(key), "setting") for key in keys), (heading, "number"), *RANKING_COLUMNS]
+    rows = [
+        [
+            *(format_setting_value(recipe.settings, key) for key in keys),
+            *format_ranking_cells(study.entries.get(recipe.label)),
+            *(format_loss_with_ci(other.entries.get(recipe.label)) for other in others.values()),
+            _format_seed_counts(recipe),
+        ]
+        for recipe in study.best_first
+    ]
+    table = render_table([*columns, *((name, "number") for name in (*others, "seeds"))], rows, noun="recipes")
+    return join_markup(element("h2", "Results across seeds"), table, element("p.muted", CAPTION))
+
+
+def format_ranking_cells(entry: RankingEntry | None, *, digits: int = 4) -> list[str]:
+    """Format the loss and the cells of `RANKING_COLUMNS`."""
+    return [
+        format_loss_with_ci(entry, digits=digits),
+        "yes" if entry and entry.may_be_best else "",
+        format_gap_to_best(entry),
+    ]
+
+
+def _format_seed_counts(recipe: Recipe) -> str:
+    """Format the number of runs (for branches, of trunks), and how many of them diverged or are unfinished."""
+    diverged = sum(run.is_diverged for run in recipe.runs)
+    unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)  # `draw` is a run's seeds
+    parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
+    count = len({run.draw for run in recipe.runs}) if recipe.runs[0].is_branch else len(recipe.runs)
+    return ", ".join(filter(None, [formatting.format_integer(count), *parts]))
+
+
+def render_task_table(runs: Sequence[RunSummary]) -> Markup:
+    """Render one row per metric and evaluated checkpoint, with the runs of each metric together; empty if none."""
+    results = [(run, result) for run in runs for result in read_run_results(run.path)]
+    if not results:
+        return EMPTY_MARKUP
+    rows: list[list[Cell]] = []
+    for run, result in results:
+        name = run.name if result.worker is None else f"{run.name}, worker {result.worker}"
+        rows += [[*row[:2], name, Number(result.update, ","), *row[2:]] for row in build_score_rows(result)]
+    rows.sort(key=lambda row: (row[0], row[1]))
+    table = Table((*HEADER[:2], "run", "update", *HEADER[2:]), rows, list_notes(result for _, result in results))
+    columns = [
+        (name, "number" * is_number) for name, is_number in zip(table.header, table.numeric_columns, strict=True)
+    ]
+    content = render_table(columns, ([escape_control_characters(str(x)) for x in row] for row in rows), noun="scores")
+    return join_markup(element("h2", "Downstream tasks"), content, element("p.muted", " ".join(table.notes)))
+
+
+def render_samples(runs: Sequence[RunSummary]) -> Markup:
+    """Render the samples of the best run that has any. `runs` must be sorted best first."""
+    for run in runs:
+        record = read_json(run.path / "samples.json", [])
+        if samples := record.get("samples"):
+            return _render_section(run, record["update"], samples)
+    return EMPTY_MARKUP
+
+
+def _render_section(run: RunSummary, update: int, samples: Sequence[dict[str, str]]) -> Markup:
+    """Render samples, each of which holds a prompt (`text`) and the model's continuation (`written`)."""
+    caption = (
+        f"Generated by {formatting.escape_control_characters(run.name)} after update {update}. "
+        "The prompts, in bold, are the beginnings of validation documents."
+    )
+    texts = [
+        element("p", element("strong", _to_printable_line(sample["text"])), _to_printable_line(sample["written"]))
+        for sample in samples
+    ]
+    return join_markup(element("h2", "Generated text"), texts, element("p.muted", caption))
+
+
+def _to_printable_line(text: str) -> str:
+    """Put text on one line and escape unprintable characters, which an undertrained model can generate."""
+    return "".join(" " if c.isspace() else formatting.escape_control_characters(c) for c in text)

@@ -1,0 +1,237 @@
+"""Store and read the results of `llama-c4 evaluate --tasks`. Imports neither torch nor the harness.
+
+Each task or group that the user asked for has two files: NAME-DIGEST.json with its settings and scores, and
+NAME-DIGEST.items.jsonl.gz with one line per item. The digest covers the weights, the settings and the items, so a
+result replaces only an earlier result of the same evaluation.
+
+Locate and read a run's losses on token caches that it was not trained on, such as a test set.
+
+They are kept apart from the run's own validation, in `other_caches/DIGEST/` of the run folder, where DIGEST identifies
+the validation tokens. That folder has its own `evaluations.jsonl` and `validation_sums/`.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import TypeAdapter, ValidationError
+
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.formatting import quote_path
+from llama_c4.data.cache import TokenCache
+from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error, format_strict_json
+from llama_c4.storage.metrics.records import read_lines
+from llama_c4.studies.results.final_losses import format_evaluate_command
+from llama_c4.studies.results.run_summary import Metrics, RunSummary
+from llama_c4.studies.stats.sampling_error import Ratio
+
+TASKS_FOLDER = "tasks"
+ANSWER_BITS = "answer_bits_per_byte"
+"""The metric that every likelihood task gets: the mean over items of the correct answer's bits per UTF-8 byte."""
+
+Item = Mapping[str, Any]
+Kind = Literal["proportion", "mean", "exp", "other"]
+"""How items are aggregated: a mean in [0, 1]; any mean or ratio; its exponential; or only by the harness."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Score:
+    """One metric of a task or group.
+
+    Attributes:
+        value: None if it is not finite.
+        interval: The 95% confidence interval over items; None if it is unknown.
+        chance: The expected accuracy of a uniform guess among the choices; None for other metrics.
+        ties: Number of items whose best choices have the same score.
+        truncated: Number of items that did not fit the context length.
+        weights: Each task that this score averages → its weight.
+        is_subtask: Whether the score of a group includes this task.
+    """
+
+    task: str
+    metric: str
+    value: float | None
+    interval: tuple[float, float] | None
+    chance: float | None
+    items: int
+    ties: int
+    truncated: int
+    kind: Kind
+    higher_is_better: bool | None
+    weights: dict[str, float]
+    is_subtask: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskResult:
+    """The scores of one model on one task or group.
+
+    Attributes:
+        model: The path or Hub name of the weights.
+        checkpoint: The checkpoint's name in its run folder; None for other weights, like `update`.
+        weights_digest: Identifies the weights, the model's settings and its tokenizer.
+        num_fewshot: Examples in each prompt; the maximum over a group's tasks.
+        config_digest: Identifies the tasks' metrics and versions.
+        items_digest: Identifies the documents and prompts, in order.
+        merged_spaces: Whether a text's leading space was merged with the one that the tokenizer prepends. None for a
+            result from before version 0.9.0, which scored a blank token there.
+    """
+
+    name: str
+    model: str
+    checkpoint: str | None
+    update: int | None
+    worker: int | None
+    weights_digest: str
+    context_length: int
+    precision: str
+    harness_version: str
+    num_fewshot: int
+    num_items: int
+    config_digest: str
+    items_digest: str
+    scores: tuple[Score, ...]
+    merged_spaces: bool | None = None
+
+    @property
+    def file_name(self) -> str:
+        weights = (self.checkpoint, self.worker, self.weights_digest, self.context_length, self.precision)
+        name = re.sub(r"[^\w-]", "_", self.name, flags=re.ASCII)[:100]
+        encoding = ["merged_spaces"] if self.merged_spaces else []
+        return f"{name}-{compute_digest([self.name, *weights, self.config_digest, self.items_digest, *encoding])}.json"
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        """Orders a model's results on one task: those that scored a blank token come first, then the smaller ones."""
+        return bool(self.merged_spaces), self.num_items
+
+    def format_task(self, score: Score) -> str:
+        """Format a score's task with its number of few-shot examples."""
+        return f"{score.task} ({self.num_fewshot}-shot)" if self.num_fewshot else score.task
+
+
+def compute_digest(value: object) -> str:
+    """Hash a JSON value to 16 hex digits. Functions count by name."""
+    text = json.dumps(value, sort_keys=True, default=lambda part: getattr(part, "__name__", None) or str(part))
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def write_result(folder: Path, result: TaskResult, items: Sequence[Item]) -> None:
+    """Write a result and its items atomically. Raises TrainingError if they cannot be written."""
+    path = folder / result.file_name
+    lines = "".join(json.dumps(item, allow_nan=False) + "\n" for item in items)
+    contents = {
+        _get_items_path(path): gzip.compress(lines.encode(), compresslevel=6, mtime=0),
+        path: format_strict_json(asdict(result)).encode(),
+    }
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        atomic_write_files(contents)
+    except OSError as error:
+        reason = describe_write_error(path, error, needed_bytes=sum(map(len, contents.values())))
+        raise TrainingError(f"{reason}. Free some space, or choose another --output_path.") from error
+
+
+def read_results(path: Path, errors: list[str]) -> dict[Path, TaskResult]:
+    """Read one result file, or all in a folder, oldest first. Corrupt files are skipped and added to `errors`."""
+    files = [path] if path.is_file() else path.glob(f"*-{'[0-9a-f]' * 16}.json")
+    results, adapter = {}, TypeAdapter(TaskResult)
+    for file in sorted(filter(Path.is_file, files), key=lambda file: (file.stat().st_mtime_ns, file)):
+        try:
+            results[file] = adapter.validate_python(json.loads(file.read_bytes()))
+        except (OSError, ValueError) as error:
+            reason = "a field is missing or invalid" if isinstance(error, ValidationError) else error
+            errors.append(f"{file}: not a result of `llama-c4 evaluate --tasks` ({reason})")
+    return results
+
+
+def select_largest(results: Iterable[TaskResult]) -> list[TaskResult]:
+    """Keep one result per checkpoint, worker, task and few-shot setting: the last among those of the highest rank."""
+    by_key = {(r.update, r.worker, r.name, r.num_fewshot): r for r in sorted(results, key=lambda r: r.rank)}
+    return sorted(by_key.values(), key=lambda r: (r.update or 0, -1 if r.worker is None else r.worker, r.name))
+
+
+def read_ratios(path: Path, result: TaskResult) -> dict[tuple[str, str], Ratio]:
+    """Read the items of the result file at `path`, as (task, metric) → ratio.
+
+    Raises:
+        CheckpointError: The items are missing, corrupt or not those of the result.
+    """
+    items_path = _get_items_path(path)
+    try:
+        items = [json.loads(line) for line in gzip.decompress(items_path.read_bytes()).splitlines()]
+        if compute_items_digest(items) != result.items_digest:
+            raise ValueError(f"they differ from the items of {path.name}")
+        return compute_ratios(items)
+    except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError) as error:
+        raise CheckpointError(f"{items_path}: cannot read the items ({error}). Evaluate the task again.") from error
+
+
+def compute_items_digest(items: Sequence[Item]) -> str:
+    """Hash the items' tasks, documents and prompts, in order."""
+    return compute_digest([(item["task"], item["doc_hash"], item["prompt_hash"]) for item in items])
+
+
+def compute_ratios(items: Sequence[Item]) -> dict[tuple[str, str], Ratio]:
+    """Aggregate the items' values, as (task, metric) → ratio."""
+    values = defaultdict(list)
+    for item in items:
+        for metric, value in item["metrics"].items():
+            values[item["task"], metric].append(value)
+    return {key: Ratio.from_items(task_values) for key, task_values in values.items()}
+
+
+def _get_items_path(path: Path) -> Path:
+    return path.with_suffix(".items.jsonl.gz")
+
+
+OTHER_CACHES_FOLDER = "other_caches"
+
+
+def get_results_folder(run_dir: Path, cache: TokenCache) -> Path:
+    """Return the folder for a run's losses on another cache. Moving the cache or adding training tokens keeps it."""
+    digest = hashlib.sha256("".join(shard.sha256 for shard in cache.validation.shards).encode()).hexdigest()
+    return run_dir / OTHER_CACHES_FOLDER / digest[:16]
+
+
+def select_cache_losses(runs: Sequence[RunSummary], cache: TokenCache) -> list[RunSummary]:
+    """Replace each run's final loss by its loss on a cache. A run that was validated on that cache keeps its own loss.
+
+    Raises:
+        CheckpointError: The final weights of a finished run were not evaluated on the cache.
+    """
+    selected = [_select_losses(run, cache) for run in runs]
+    if command := format_evaluate_command(selected):
+        raise CheckpointError(
+            f"--cache {cache.path}: some runs have no loss of their final weights on this cache, at their own context "
+            f"length. Run `{command} data.cache_dir={quote_path(cache.path)}`."
+        )
+    return selected
+
+
+def _select_losses(run: RunSummary, cache: TokenCache) -> RunSummary:
+    is_own_cache = run.result.get("cache_identity") in {cache.identity, *cache.ancestors}
+    num_targets = cache.validation.num_targets
+    if is_own_cache and run.result.get("num_targets") == num_targets:
+        return run
+    errors = [*run.faults]
+    # The validation split of the run's own cache may have been extended since training.
+    folder = run.path if is_own_cache else get_results_folder(run.path, cache)
+    evaluations = read_lines(folder / "evaluations.jsonl", errors)
+    own_kinds = ("validation", "final_validation")
+    return replace(
+        run,
+        result={**run.result, "loss": None},
+        metrics=Metrics(lambda _: (r for r in run.metrics.read() if r.get("kind") not in own_kinds), []),
+        evaluations=tuple(record for record in evaluations if record.get("num_targets") == num_targets),
+        faults=tuple(errors),
+    )

@@ -1,0 +1,151 @@
+"""Estimate the sampling error that a finite validation set adds to the loss difference of two configurations.
+
+Notation: the validation text has B segments. Segment b has n_b tokens, and d_b is the difference between the two
+configurations' summed losses on that segment, each averaged over seeds.
+
+Estimate task metrics and paired differences, with 95% confidence intervals (CI) over the sampling of items.
+
+Every metric is a ratio R = Σ x_i / Σ w_i over a task's items; a plain mean has w_i = 1. By the delta method, R has the
+variance of the mean of the residuals (x_i - R w_i) / mean(w). A group of tasks is a weighted mean of their ratios, and
+its tasks are independent strata.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import reduce
+from typing import NamedTuple
+
+import numpy as np
+
+from llama_c4.studies.stats.distributions import t_quantile
+from llama_c4.studies.stats.t_tests import Difference
+
+_MERGED_SEGMENTS = 16
+"""Number of consecutive segments to merge if their lag-1 autocorrelation exceeds `_MAX_AUTOCORRELATION`."""
+_MAX_AUTOCORRELATION = 0.1
+
+
+@dataclass(frozen=True)
+class EvaluationNoise:
+    """The sampling error from the validation text.
+
+    Attributes:
+        error: Standard error of the loss difference, in nats per token. More text reduces it; more seeds do not.
+        num_segments: B, the number of segments in the estimate.
+    """
+
+    error: float
+    num_segments: int
+
+
+def estimate_evaluation_noise(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.ndarray]) -> EvaluationNoise | None:
+    """Estimate the standard error that the validation text adds to the difference of two configurations' mean losses.
+
+    With m = Σ d_b / Σ n_b, the error of this ratio estimator is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
+
+    Args:
+        runs_a: One array per run of the first configuration, [2, segments]: the loss sums and token counts of
+            consecutive segments. Segment boundaries may differ between runs.
+        runs_b: One such array per run of the second configuration.
+
+    Returns:
+        None if the runs share fewer than two segments or differ in their total number of tokens.
+    """
+    segment_ends = reduce(np.intersect1d, [np.cumsum(run[1]) for run in (*runs_a, *runs_b)])
+    if len(segment_ends) < 2 or len({run[1].sum() for run in (*runs_a, *runs_b)}) > 1:
+        return None
+    cumulative_a, cumulative_b = (
+        np.mean([_compute_cumulative_loss(segment_ends, run) for run in runs], axis=0) for runs in (runs_a, runs_b)
+    )
+    d, n = np.diff(cumulative_b - cumulative_a, prepend=0), np.diff(segment_ends, prepend=0)
+    residuals = d - n * d.sum() / n.sum()
+    if len(residuals) >= 2 * _MERGED_SEGMENTS and np.dot(residuals[1:], residuals[:-1]) > _MAX_AUTOCORRELATION * np.dot(
+        residuals, residuals
+    ):
+        residuals = np.add.reduceat(residuals, range(0, len(residuals), _MERGED_SEGMENTS))
+    num_segments = len(residuals)
+    return EvaluationNoise(
+        math.sqrt(num_segments / (num_segments - 1) * np.dot(residuals, residuals)) / n.sum(), num_segments
+    )
+
+
+def _compute_cumulative_loss(segment_ends: np.ndarray, run: np.ndarray) -> np.ndarray:
+    """Compute the loss sum from the start of the text to each position in `segment_ends`."""
+    return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), segment_ends)]
+
+
+def add_evaluation_noise(diff: Difference, text_error: EvaluationNoise) -> tuple[float, float]:
+    """Compute the 95% confidence interval of a difference, including seed variance and the text's sampling error.
+
+    The two half-widths are added in quadrature. We do not sum the variances and use Welch-Satterthwaite degrees of
+    freedom, because with two seeds that could make the interval narrower than the seed-only interval.
+    """
+    low, high = diff.interval()
+    half_width = math.hypot((high - low) / 2, t_quantile(0.975, text_error.num_segments - 1) * text_error.error)
+    return diff.mean - half_width, diff.mean + half_width
+
+
+class Estimate(NamedTuple):
+    """A value and its 95% CI. The CI is None if there are too few items."""
+
+    value: float
+    interval: tuple[float, float] | None
+
+
+class Ratio(NamedTuple):
+    """A task's metric and the residuals of its n items, [n]."""
+
+    value: float
+    residuals: np.ndarray
+
+    @classmethod
+    def from_items(cls, values: Sequence[float | Sequence[float]]) -> Ratio:
+        """Compute the ratio from one x_i, or one pair (x_i, w_i), per item."""
+        array = np.array(values, dtype=np.float64)
+        x, w = array.T if array.ndim == 2 else (array, np.ones_like(array))
+        value = float(x.sum() / w.sum())
+        return cls(value, (x - value * w) / w.mean())
+
+
+def estimate_mean(tasks: Sequence[Ratio], weights: Sequence[float], *, is_proportion: bool) -> Estimate:
+    """Estimate the weighted mean of the tasks' metrics. The weights must add up to 1.
+
+    A proportion gets Wilson's score interval, which stays within [0, 1] and has a positive width at 0% and 100%. Other
+    metrics get a t interval.
+    """
+    if not is_proportion:
+        return _estimate_with_t(tasks, weights, 0.0)
+    p = sum(weight * task.value for task, weight in zip(tasks, weights, strict=True))
+    k = t_quantile(0.975, math.inf) ** 2 / _count_effective_items(tasks, weights)
+    center, half_width = (p + k / 2) / (1 + k), math.sqrt(max(0.0, k * p * (1 - p)) + k**2 / 4) / (1 + k)
+    return Estimate(p, (max(0.0, center - half_width), min(1.0, center + half_width)))
+
+
+def estimate_difference(
+    a: Sequence[Ratio], b: Sequence[Ratio], weights: Sequence[float], *, is_proportion: bool
+) -> Estimate:
+    """Estimate B minus A on the same items, with a paired t interval.
+
+    For a proportion, the variance includes two pseudo-items with the differences +1 and -1. Without them, a few items
+    on which the models happen to agree would give an interval of width 0.
+    """
+    differences = [Ratio(y.value - x.value, y.residuals - x.residuals) for x, y in zip(a, b, strict=True)]
+    return _estimate_with_t(differences, weights, 2 / _count_effective_items(a, weights) ** 2 if is_proportion else 0.0)
+
+
+def _count_effective_items(tasks: Sequence[Ratio], weights: Sequence[float]) -> float:
+    return 1 / sum(weight**2 / len(task.residuals) for task, weight in zip(tasks, weights, strict=True))
+
+
+def _estimate_with_t(tasks: Sequence[Ratio], weights: Sequence[float], extra_variance: float) -> Estimate:
+    value, sizes = float(np.dot(weights, [task.value for task in tasks])), np.array([len(t.residuals) for t in tasks])
+    if sizes.min() < 2:
+        return Estimate(value, None)
+    variances = np.square(weights) * [task.residuals.var(ddof=1) for task in tasks] / sizes
+    spread = float((variances**2 / (sizes - 1)).sum())
+    df = float(variances.sum() ** 2 / spread if spread else (sizes - 1).sum())  # Welch-Satterthwaite
+    half_width = t_quantile(0.975, df) * math.sqrt(variances.sum() + extra_variance)
+    return Estimate(value, (value - half_width, value + half_width))
