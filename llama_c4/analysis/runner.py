@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 
@@ -192,7 +192,7 @@ def open_analysis(
             "weights": analyzed.digest,
             "recipe_identity": checkpoint and checkpoint.header.recipe_identity,
             "cache_identity": checkpoint.header.cache_identity if checkpoint else cache.identity,
-            **({} if checkpoint else {"architecture": asdict(cast("Any", config.model))}),
+            **({} if checkpoint else {"architecture": asdict(config.model)}),
             "dtype": runtime.precision,
             **({} if config.dynamics.hessian == "exact" else {"hessian": config.dynamics.hessian}),
         },

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.analysis.measurement import make_result_folder, merge_parts, run_part
 from llama_c4.analysis.runner import Analysis, format_result, open_analysis, select_checkpoints
@@ -44,7 +44,7 @@ def shares(
         make_result_folder(analysis.folder)
         arguments = {
             "state": str(analysis.checkpoint),
-            "settings": asdict(cast("Any", settings)),
+            "settings": asdict(settings),
             "overrides": overrides,
             "worker": worker,
             **({"trust_code": True} if trust_code else {}),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from llama_c4.commands.command import (
     DEFAULT_OUTPUT_DIR,
@@ -113,7 +113,7 @@ def _build_validator(
 
     return Validator(
         cache,
-        replace(cast("Any", run.config.evaluation), sampled_train_tokens=None),  # the cache may have no training split
+        replace(run.config.evaluation, sampled_train_tokens=None),  # the cache may have no training split
         context_length=run.config.model.context_length,
         runtime=run.runtime,
         stop_requested=stop_requested,

@@ -10,7 +10,7 @@ import logging
 from argparse import ArgumentParser
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import Any
 
 from hydra.core.global_hydra import GlobalHydra
 from hydra.errors import HydraException
@@ -50,7 +50,7 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
     else:
         run_config = apply_legacy_presets(compose_config(overrides), overrides)
         config.hydra.runtime.output_dir = str(run_folder(run_config).absolute())
-        run_settings = dataclasses.asdict(cast("Any", run_config))
+        run_settings = dataclasses.asdict(run_config)
     package = "" if package in (None, "_global_") else str(package)
     names = [str(name) for name in config if kind in ("all", "hydra" if name == "hydra" else "job")]
     if package:

@@ -16,7 +16,6 @@ import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
@@ -240,9 +239,9 @@ def list_cache_overrides(overrides: Sequence[str]) -> list[str]:
     Raises:
         ConfigError: The configuration is invalid.
     """
-    tree = dataclasses.asdict(cast("Any", compose_config(overrides)))
+    tree = dataclasses.asdict(compose_config(overrides))
     with contextlib.suppress(ConfigError):  # without the cache a setting may be missing
-        if tree == dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))):
+        if tree == dataclasses.asdict(compose_config(overrides, follows_cache=False)):
             return []
     request = read_overrides(overrides)
     settings = {**flatten_keys(tree["data"], "data."), "model.vocab_size": get_dotted(tree, "model.vocab_size")}
@@ -276,7 +275,7 @@ def read_widen(overrides: Sequence[str]) -> object:
 
 def to_yaml(config: RunConfig) -> str:
     """Serialize the resolved configuration. `load_config` restores it exactly."""
-    return write_tree(dataclasses.asdict(cast("Any", config)))
+    return write_tree(dataclasses.asdict(config))
 
 
 def load_config(path: Path | str, overrides: Sequence[str] = ()) -> RunConfig:

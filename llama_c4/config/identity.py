@@ -42,7 +42,7 @@ def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
     to the schema therefore changes no existing run's identity.
     """
     settings: dict[str, Any] = {}
-    for group, section in dataclasses.asdict(cast("Any", config)).items():
+    for group, section in dataclasses.asdict(config).items():
         for key, value in flatten_keys(section, f"{group}.").items():
             leaf = find_leaf(key, section.get("name"))
             if leaf is None or _get_kind(key, leaf, config) != kind:

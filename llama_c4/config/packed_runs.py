@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Sequence
-from typing import Any, cast
 
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.param_groups import list_optimizer_classes
@@ -43,7 +42,7 @@ def compute_pack_key(config: RunConfig) -> str | None:
     is_unpackable |= getattr(config.data, "padded_rows", False)
     if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None
-    settings = flatten_keys(dataclasses.asdict(cast("Any", config)))
+    settings = flatten_keys(dataclasses.asdict(config))
     shared = {
         key: value
         for key, value in settings.items()
@@ -65,7 +64,7 @@ def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
         for key in PER_RUN_OPTIM_KEYS
         if hasattr(configs[0].optim, key)
     }
-    topology = cast("Any", PackedConfig)(
+    topology = PackedConfig(
         name="identity",  # the identity mixing matrix: no averaging
         num_workers=len(configs),
         scheme="awc",  # the order of averaging and updating, which is irrelevant here

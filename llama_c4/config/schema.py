@@ -27,14 +27,20 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar, cast, dataclass_transform
 
 from pydantic import AfterValidator, ConfigDict, Field
 from pydantic.dataclasses import dataclass
 
 STRICT_VALIDATION = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
-frozen = dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)
 Selects = Literal["corpus", "order", "nothing"]
+T = TypeVar("T")
+
+
+@dataclass_transform(frozen_default=True, kw_only_default=True)
+def frozen(cls: type[T]) -> type[T]:
+    """Make a class an immutable dataclass with keyword-only fields, which pydantic validates strictly."""
+    return cast("type[T]", dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)(cls))
 
 
 def recipe(**options: Any) -> Any:

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, cast
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError, DataError, UserError
@@ -191,7 +190,7 @@ class Workload:
 
 def _describe_structure(config: RunConfig) -> str:
     """Describe the settings that determine which objects a run builds."""
-    settings = flatten_keys(asdict(cast("Any", config)))
+    settings = flatten_keys(asdict(config))
     ignored = ("run.", "runtime.seed", "runtime.data_seed")
     return repr({k: v for k, v in settings.items() if not isinstance(v, float) and not k.startswith(ignored)})
 

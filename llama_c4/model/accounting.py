@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Collection
-from typing import Any, Literal, cast
+from typing import Literal
 
 from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
@@ -127,7 +127,7 @@ def num_budget_parameters(config: ModelConfig) -> int:
     A Llama's untied head and QK-norm scales are not counted, so that neither option changes the training data.
     """
     if isinstance(config, LlamaConfig):
-        config = dataclasses.replace(cast("Any", config), tie_embeddings=True, qk_norm=False)
+        config = dataclasses.replace(config, tie_embeddings=True, qk_norm=False)
     return num_parameters(config)
 
 

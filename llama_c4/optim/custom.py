@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ from llama_c4.runtime.seeding import preserve_rng_state
 
 MUON_FLAG = "use_muon"
 """The group option by which many Muon classes choose between Muon and their own AdamW."""
-MUON_ADAMW = cast("Any", CustomClass)(class_path="torch.optim.AdamW", init_args={"betas": [0.9, 0.95]})
+MUON_ADAMW = CustomClass(class_path="torch.optim.AdamW", init_args={"betas": [0.9, 0.95]})
 """The optimizer for the parameters that torch's Muon cannot or should not update."""
 MUON_ADAMW_LR_RATIO = 0.35
 """Its learning rate relative to Muon's, as in modded-nanogpt (0.008 / 0.023), unless Muon matches AdamW's RMS."""
@@ -196,7 +196,7 @@ def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomP
     parameters = _read_parameters(key, entry.class_path)
     takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     arguments = {k: v for k, v in entry.init_args.items() if takes_any or k in parameters or k.startswith("_")}
-    config = cast("Any", CustomClass)(class_path=entry.class_path, init_args=arguments)
+    config = CustomClass(class_path=entry.class_path, init_args=arguments)
     optim_lr = require_scalar(optim.lr)
     lr = groups[0].get_peak_lr(optim_lr)
     groups = tuple(replace(group, options={"weight_decay": group.options["weight_decay"]}) for group in groups)

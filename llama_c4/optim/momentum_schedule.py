@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from fractions import Fraction
-from typing import Any, cast
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
@@ -23,7 +22,7 @@ def rescale_steps(config: MatrixConfig, num_updates: int | None) -> MatrixConfig
     counts = {key: round(count * ratio) for key, count in steps.items() if count is not None}
     if counts.get("momentum_cooldown_steps") == 0:  # shorter than half an update
         counts |= dict.fromkeys(("momentum_cooldown_start", "momentum_cooldown_steps"))
-    return cast("MatrixConfig", dataclasses.replace(cast("Any", config), **counts, rescaled_from=None))
+    return dataclasses.replace(config, **counts, rescaled_from=None)
 
 
 def compute_momentum(step: int, config: ScheduledMomentumConfig) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import importlib.util
 from collections.abc import Callable
-from typing import Any, cast
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LoggingConfig, RunConfig
@@ -84,7 +83,7 @@ def open_sinks(
     stored_run = load_run(folder.path, run_id=folder.run_id)
     is_new = stored_run is None or stored_run.address != wandb_run.address
     save_run(folder.path, wandb_run)
-    config_dict = dataclasses.asdict(cast("Any", config))
+    config_dict = dataclasses.asdict(config)
     sink = WandbSink(
         folder.path,
         wandb_run,

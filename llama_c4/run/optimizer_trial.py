@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from difflib import get_close_matches
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -177,7 +177,7 @@ class _Trial:
         """Pass a group's options to the constructor, because optimizers validate only their arguments."""
         if not options:
             return
-        config = replace(cast("Any", self.plan.config), init_args=self.plan.config.init_args | options)
+        config = replace(self.plan.config, init_args=self.plan.config.init_args | options)
         target = bind_optimizer(key, config)
         try:
             self._build(plan=replace(self.plan, target=target))

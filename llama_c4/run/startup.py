@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, cast
 
 from torch import Tensor
 
@@ -260,7 +259,7 @@ def describe_budget(config: RunConfig) -> Iterator[str]:
         yield f"{setting} counts {counted:,} parameters, without {parts}"
     if model.hidden_size % model.num_heads:  # no model with default heads exists to compare with
         return
-    default = num_budget_parameters(dataclasses.replace(cast("Any", model), num_kv_heads=None, head_dim=None))
+    default = num_budget_parameters(dataclasses.replace(model, num_kv_heads=None, head_dim=None))
     if counted != default:
         heads = {"num_kv_heads": model.num_kv_heads, "head_dim": model.head_dim}
         overrides = " and ".join(f"model.{name}={value}" for name, value in heads.items() if value)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, EOS_KEY, VOCAB_KEY
@@ -32,7 +32,7 @@ def to_overrides(config: RunConfig) -> list[str]:
         ConfigError: A value cannot be expressed as an override.
     """
     choices = _infer_choices(config)
-    defaults, settings = flatten_keys(compose_defaults(choices)), flatten_keys(dataclasses.asdict(cast("Any", config)))
+    defaults, settings = flatten_keys(compose_defaults(choices)), flatten_keys(dataclasses.asdict(config))
     if defaults.get("training.micro_batch_size") != config.training.micro_batch_size:
         defaults[FIT_MICRO_BATCH] = False  # overriding micro_batch_size disables its automatic reduction
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
@@ -53,7 +53,7 @@ def to_overrides(config: RunConfig) -> list[str]:
         key = interpolated[0].partition("=")[0]
         raise ConfigError(f"{key}: cannot be expressed as an override. Use the run's config.yaml.")
     recomposed = compose_config(overrides, follows_cache=False, runs_user_code=False)
-    composed = flatten_keys(dataclasses.asdict(cast("Any", recomposed)))
+    composed = flatten_keys(dataclasses.asdict(recomposed))
     mismatched = [
         key for key, value in settings.items() if not key.startswith(_FOLDER_KEYS) and composed.get(key) != value
     ]

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -149,7 +149,7 @@ class PackedTextPreparation:
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         data_settings = {
-            **asdict(cast("Any", self._data)),
+            **asdict(self._data),
             "cache_dir": None,
             "train_tokens": None,
             "prepare_processes": None,
@@ -185,7 +185,7 @@ class PackedTextPreparation:
         return {**manifest, **self._row_settings, "ancestors": build_ancestors(base), "splits": splits}
 
     def _build_text_preparation(self, train_tokens: int | None) -> TextPreparation:
-        data = replace(cast("Any", self._data), train_tokens=train_tokens)
+        data = replace(self._data, train_tokens=train_tokens)
         return TextPreparation(
             data, vocab_size=self._vocab_size, train_tokens_needed=train_tokens, display=self._display
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, FilesConfig, HubConfig, TextConfig
@@ -106,9 +106,7 @@ class TextPreparation:
         if working_folder.resume(request, base=base.identity if base is not None else None):
             self._display.note(f"resuming preparation in {working_folder.path}")
         if isinstance(self._data, HubConfig) and self._data.revision is None:
-            data = replace(
-                cast("Any", self._data), revision=self._resolve_commit(self._data.dataset, working_folder, base)
-            )
+            data = replace(self._data, revision=self._resolve_commit(self._data.dataset, working_folder, base))
             source = build_source(data, temporary_dir=working_folder.path, legacy=self._legacy)
         tokenizer, record = self._load_tokenizer(working_folder, base, source)
         vocab_size = min(tokenizer.vocab_size, self._vocab_size) if base is None else base.vocab_size

@@ -12,7 +12,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices, split_config_dirs
@@ -55,7 +55,7 @@ class CandidateRun:
 
     def get_settings(self, keys: tuple[str, ...]) -> dict[str, Any]:
         """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None."""
-        settings = flatten_keys(dataclasses.asdict(cast("Any", self.config)))
+        settings = flatten_keys(dataclasses.asdict(self.config))
         return {key: settings.get(to_stored_key(key, settings)) for key in keys}
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, cast
 
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.dotted_keys import flatten_keys
@@ -111,7 +110,7 @@ _SHAPE_KEYS = tuple(
 def build_target(config: RunConfig) -> Target:
     """Describe a planned run. Its `recipe` is empty, because that depends on the other runs."""
     plan = build_plan_without_schedule_checks(config)
-    settings = select_settings(flatten_keys(dataclasses.asdict(cast("Any", config))))
+    settings = select_settings(flatten_keys(dataclasses.asdict(config)))
     return Target(
         recipe={},
         parameters=count_parameters(num_parameters(config.model), settings),

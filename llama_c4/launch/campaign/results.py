@@ -14,7 +14,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
@@ -240,7 +240,7 @@ def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) 
         comment: The line of text at the top of the file.
     """
     parsed = read_overrides(overrides)
-    settings = dataclasses.asdict(cast("Any", load_config(config_file)))
+    settings = dataclasses.asdict(load_config(config_file))
     experiments = [o.value for group, o in parsed.choices.items() if group == "experiment"]
     choices = {group: o.parse_value() for group, o in parsed.choices.items() if group != "experiment"}
     defaults = [*experiments, *({f"override /{group}": choice} for group, choice in choices.items())]

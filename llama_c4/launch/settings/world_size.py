@@ -11,7 +11,7 @@ import dataclasses
 import os
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
@@ -185,4 +185,4 @@ def _set_count(gpus: int | str, count: int) -> int | str:
 
 
 def _replace(resources: LaunchConfig, **changes: Any) -> LaunchConfig:
-    return cast("LaunchConfig", dataclasses.replace(cast("Any", resources), **changes))
+    return dataclasses.replace(resources, **changes)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.launch.allocation import find_temporary_cache_variables
 from llama_c4.launch.settings.schema import TOTAL_GPUS, LaunchConfig
@@ -70,7 +70,7 @@ def adopt_gpu_variables(resources: LaunchConfig, environ: Mapping[str, str]) -> 
         else:
             changes = {field: int(text) if text.isdigit() else text}
         sources = resources.sources | {field: f"SBATCH_{name}={text}"}
-        resources = dataclasses.replace(cast("Any", resources), **changes, sources=sources)
+        resources = dataclasses.replace(resources, **changes, sources=sources)
     return resources
 
 

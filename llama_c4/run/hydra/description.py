@@ -25,7 +25,7 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 
-_RUN_NODES = tuple(field.name for field in dataclasses.fields(cast("Any", RunConfig)))
+_RUN_NODES = tuple(field.name for field in dataclasses.fields(RunConfig))
 _RUN_PREFIXES = tuple(f"{name}." for name in _RUN_NODES)
 _INTERNAL_NODES = ("preset", "control", "launch", "widen")
 
@@ -145,7 +145,7 @@ def _pickle_hydra_schema() -> bytes:
 
 def build_run_nodes(config: RunConfig) -> dict[str, Any]:
     """Convert the run's settings to dicts and lists, escaping `${` so that OmegaConf does not interpolate it."""
-    return cast("dict[str, Any]", _escape(dataclasses.asdict(cast("Any", config))))
+    return cast("dict[str, Any]", _escape(dataclasses.asdict(config)))
 
 
 def _escape(value: Any) -> Any:

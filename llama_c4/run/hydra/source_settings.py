@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -74,7 +74,7 @@ def inherit_settings(
     except CheckpointError as error:  # a run that has already started does not need its source
         origin, source_error = _find_recorded_origin(kind, name, get_run_node(), error), error
     parent = restore_config(dict(origin.config))
-    origin = replace(origin, config=asdict(cast("Any", parent)))  # an older origin.json lacks the newer settings
+    origin = replace(origin, config=asdict(parent))  # an older origin.json lacks the newer settings
     groups = _BRANCH_GROUPS if kind == "branch" else ("model",)
     values = flatten_keys(origin.config)
     if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):

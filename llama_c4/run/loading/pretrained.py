@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.config.architecture import require_llama
 from llama_c4.config.compose import compose_config, load_config, read_values, restore_config
@@ -103,7 +103,7 @@ def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWei
             "(max_position_embeddings or sliding_window in config.json). Use a smaller length."
         )
     run_config = _find_run_config(pretrained)
-    tree = dataclasses.asdict(cast("Any", run_config or compose_config(["model=20m"], follows_cache=False)))
+    tree = dataclasses.asdict(run_config or compose_config(["model=20m"], follows_cache=False))
     tree["model"] |= pretrained.settings
     trained_length = tree["model"]["context_length"]
     # The limit of a fine-tuned model is its source's, which can be far too long as a default for further work.
@@ -131,7 +131,7 @@ def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWei
         is_foreign=run_config is None,
         has_cache=run_config is not None or "data.cache_dir" in requested,
     )
-    return weights, dataclasses.replace(cast("Any", config), model=tensors.config)
+    return weights, dataclasses.replace(config, model=tensors.config)
 
 
 def _find_run_config(pretrained: PretrainedModel) -> RunConfig | None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from torch import nn
 
@@ -84,7 +84,7 @@ def resolve_stored_model(
     versions = {} if folder is None else read_versions(folder)
     if trust_code:
         recorded = model if folder is None else _use_recorded_code(model, folder, versions)
-        return dataclasses.replace(cast("Any", config), model=recorded)
+        return dataclasses.replace(config, model=recorded)
     _check_untrusted(model, path)
     snapshots = take_section_snapshots("model", model)
     if folder is not None and (changes := find_changes(versions, snapshots)):
@@ -136,7 +136,7 @@ def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Version
         return [rename(item) for item in value] if isinstance(value, list) else value
 
     class_path = renamed.get(model.class_path, model.class_path)
-    return dataclasses.replace(cast("Any", model), class_path=class_path, init_args=rename(model.init_args))
+    return dataclasses.replace(model, class_path=class_path, init_args=rename(model.init_args))
 
 
 # --- without trust_code -----------------------------------------------------------------------------------------------

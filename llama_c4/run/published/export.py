@@ -21,7 +21,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
@@ -100,7 +100,7 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
     if config.data.fixed_tokens is not None:
         cache = open_trained_cache(config, stored_weights.header.cache_identity, checkpoint=stored_weights.path)
         make_fixed_set(fixed_set, cache, FixedSetSpec.from_model(config.model, fixed_tokens=config.data.fixed_tokens))
-    files = {"config.json": format_strict_json(dataclasses.asdict(cast("Any", config))).encode()}
+    files = {"config.json": format_strict_json(dataclasses.asdict(config)).encode()}
     if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
         try:
             files |= serialize_tokenizer(find_tokenizer(config, stored_weights))

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -96,7 +96,7 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
         content = weights.select(None)
     is_foreign = isinstance(weights, PretrainedWeights) and weights.is_foreign
     parent = None if is_foreign else find_run_folder(weights.path)
-    settings = dataclasses.asdict(cast("Any", config))
+    settings = dataclasses.asdict(config)
     cache_dir = None if is_foreign else _find_cache(config, weights)
     settings["data"]["cache_dir"] = str(cache_dir or config.data.cache_dir)
     origin = Origin(

@@ -91,7 +91,7 @@ def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str,
         return diff_settings({"model.name": source.name}, {"model.name": model.name})
 
     def describe(model: ModelConfig) -> dict[str, Any]:
-        values = dataclasses.asdict(cast("Any", model))
+        values = dataclasses.asdict(model)
         if isinstance(model, LlamaConfig):
             values["num_kv_heads"] = model.num_kv_heads or model.num_heads
             values["head_dim"] = model.head_dim or model.hidden_size // model.num_heads

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -343,7 +343,7 @@ class LazyWeights(Mapping[str, Tensor]):
                     f"{source}: config.json has tie_word_embeddings=true, but {_HEAD} differs from {_EMBEDDING}, so "
                     "they are not tied. Set it to false to silence this warning."
                 )
-                config = replace(cast("Any", config), tie_embeddings=False)
+                config = replace(config, tie_embeddings=False)
                 self._stored_names = map_to_hf_names(config)
         self.config = config
         for name in list(filter(_ROPE_BUFFER.fullmatch, shapes)):  # saved by old versions of transformers

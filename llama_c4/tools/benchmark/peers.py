@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any, cast, final
+from typing import Any, final
 
 import torch
 
@@ -85,7 +85,7 @@ def _sample_batches(options: argparse.Namespace) -> Iterator[Batch]:
     """Sample the random batches, which are identical for all candidates."""
     model, rng = compose_cpu_config(options).model, torch.Generator().manual_seed(0)
     if options.pretrained:
-        model = replace(cast("Any", model), vocab_size=_find_model(options).settings["vocab_size"])
+        model = replace(model, vocab_size=_find_model(options).settings["vocab_size"])
     return (random_batch(model, options.micro_batch_size, rng) for _ in range(options.warmup + options.rounds))
 
 

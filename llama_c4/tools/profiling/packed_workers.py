@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 from pydantic import ValidationError
 
@@ -120,7 +120,7 @@ def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:
         )
     micro_batch_size = max(1, config.training.batch_tokens // (num_workers * config.model.context_length))
     try:
-        topology = dataclasses.replace(cast("Any", topology), num_workers=num_workers)
+        topology = dataclasses.replace(topology, num_workers=num_workers)
     except ValidationError as error:
         raise ConfigError(f"topology.num_workers={num_workers}: {error.errors()[0]['msg'].lower()}") from error
     new_config = apply_settings(config, {"topology": topology, "training.micro_batch_size": micro_batch_size})

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast, final
+from typing import final
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
@@ -69,7 +69,7 @@ class MeasuredRun:
 def build_single_model_config(config: RunConfig, worker: int) -> RunConfig:
     """Build the config of an ordinary single model with one worker's hyperparameters and micro-batch size."""
     seed = config.runtime.seed[worker] if isinstance(config.runtime.seed, tuple) else config.runtime.seed
-    optim, topology = select_worker(config.optim, worker), cast("Any", SyncConfig)(name="sync")
+    optim, topology = select_worker(config.optim, worker), SyncConfig(name="sync")
     return apply_settings(config, {"optim": optim, "runtime.seed": seed, "topology": topology})
 
 

@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
@@ -281,7 +281,7 @@ def rebuild_wandb(
     records = read_history(run_dir)
     settings = load_config(run_dir / "config.yaml").logging.wandb
     if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # older llama_c4 versions saved these as defaults
-        settings = dataclasses.replace(cast("Any", settings), project=None)
+        settings = dataclasses.replace(settings, project=None)
     run = apply_settings(read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode), settings)
     run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
     upload_records(run_dir, run, records if study is None else [*records, study], seconds=seconds, summary=summary)
@@ -306,7 +306,7 @@ def upload_records(
     # If the run folder is not writable, W&B would silently write its files to /tmp.
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
         raise TrainingError(f"{run_dir} is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
-    arguments = build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir))))
+    arguments = build_init_arguments(run_dir, run, dataclasses.asdict(load_config(run_dir)))
     pipe = WandbPipe(arguments | ({"settings": {"x_update_finish_state": False}} if summary and not records else {}))
     for number, record in enumerate(records, start=1):
         pipe.put(build_log_item(record, number))
