@@ -1,7 +1,7 @@
 """Training plan: divides the token budget into virtual epochs and updates (optimizer steps). Does not import torch.
 
-In identifiers, a *block* is one training sequence of `context_length` (T) tokens, and *targets* is a count of training
-tokens. A *virtual epoch* is a stretch of training that ends with an evaluation. It is not a pass over the data, and
+A sequence has `context_length` (T) targets, the tokens to predict.
+A *virtual epoch* is a stretch of training that ends with an evaluation. It is not a pass over the data, and
 nothing is reset when it ends. All arithmetic uses exact fractions of the decimal values in the config.
 
 Select the epochs to checkpoint under `training.checkpoint_policy`. Does not import torch.
@@ -25,12 +25,12 @@ MAX_EPOCHS = 1_000_000
 
 @dataclass(frozen=True)
 class Update:
-    """One optimizer update: the sequences [first_block, end_block) of the data stream."""
+    """One optimizer update: the sequences [first_sequence, end_sequence) of the data stream."""
 
     index: int
     """Zero-based index, equal to the number of updates completed before this update."""
-    first_block: int
-    num_blocks: int
+    first_sequence: int
+    num_sequences: int
     epoch: int
     """One-based number of the virtual epoch that contains this update."""
     ends_epoch: bool
@@ -44,16 +44,16 @@ class Update:
     @property
     def targets(self) -> int:
         """Number of tokens in this update."""
-        return self.num_blocks * self.context_length
+        return self.num_sequences * self.context_length
 
     @property
-    def end_block(self) -> int:
-        return self.first_block + self.num_blocks
+    def end_sequence(self) -> int:
+        return self.first_sequence + self.num_sequences
 
     @property
     def end_targets(self) -> int:
         """Total tokens consumed after this update. The learning-rate schedule is evaluated at this position."""
-        return self.end_block * self.context_length
+        return self.end_sequence * self.context_length
 
 
 @dataclass
@@ -79,7 +79,7 @@ class Progress:
 
     def finish(self, update: Update) -> None:
         """Mark the update as applied."""
-        self.update, self.micro_step, self.sequences = update.number, 0, update.end_block
+        self.update, self.micro_step, self.sequences = update.number, 0, update.end_sequence
 
     def state_dict(self) -> dict[str, int]:
         return dataclasses.asdict(self)
@@ -104,7 +104,7 @@ class TrainingPlan:
 
     context_length: int
     """Tokens per sequence, T."""
-    batch_blocks: int
+    batch_sequences: int
     """Sequences per full-size update."""
     boundaries: tuple[int, ...]
     """Cumulative number of sequences at the end of each virtual epoch, in increasing order."""
@@ -113,19 +113,19 @@ class TrainingPlan:
     def __post_init__(self) -> None:
         ends, num_updates, start = [], 0, 0
         for boundary in self.boundaries:
-            num_updates += -(-(boundary - start) // self.batch_blocks)
+            num_updates += -(-(boundary - start) // self.batch_sequences)
             start = boundary
             ends.append(num_updates)
         object.__setattr__(self, "_last_updates", tuple(ends))
 
     @property
-    def total_blocks(self) -> int:
+    def total_sequences(self) -> int:
         return self.boundaries[-1]
 
     @property
     def total_targets(self) -> int:
         """The token budget after rounding."""
-        return self.total_blocks * self.context_length
+        return self.total_sequences * self.context_length
 
     @property
     def num_updates(self) -> int:
@@ -146,11 +146,11 @@ class TrainingPlan:
         epoch_index = bisect_right(self._last_updates, index)
         epoch_start = self.boundaries[epoch_index - 1] if epoch_index else 0
         updates_before = self._last_updates[epoch_index - 1] if epoch_index else 0
-        first_block = epoch_start + (index - updates_before) * self.batch_blocks
+        first_sequence = epoch_start + (index - updates_before) * self.batch_sequences
         return Update(
             index=index,
-            first_block=first_block,
-            num_blocks=min(self.batch_blocks, self.boundaries[epoch_index] - first_block),
+            first_sequence=first_sequence,
+            num_sequences=min(self.batch_sequences, self.boundaries[epoch_index] - first_sequence),
             epoch=epoch_index + 1,
             ends_epoch=index + 1 == self._last_updates[epoch_index],
             context_length=self.context_length,
@@ -168,17 +168,17 @@ class TrainingPlan:
     def _check_progress(self, progress: Progress) -> None:
         """Check that the data position is inside the update that `progress` refers to."""
         if progress.update == self.num_updates:
-            first = last = self.total_blocks
+            first = last = self.total_sequences
         elif progress.update < self.num_updates:
             update = self.update(progress.update)
-            first, last = update.first_block, update.end_block if progress.micro_step else update.first_block
+            first, last = update.first_sequence, update.end_sequence if progress.micro_step else update.first_sequence
         else:
             first = last = -1
         if not first <= progress.sequences <= last:
             raise CheckpointError(
                 f"the checkpoint's position (update {progress.update}, micro-step {progress.micro_step}, "
                 f"{progress.sequences} sequences) does not fit this run of {self.num_updates} updates and "
-                f"{self.total_blocks} sequences. It was saved with a different budget, batch size or epoch length."
+                f"{self.total_sequences} sequences. It was saved with a different budget, batch size or epoch length."
             )
 
 
@@ -206,13 +206,13 @@ def build_plan(
     epoch_tokens = _resolve_budget(
         training.epoch_tokens, training.epoch_updates, training.epoch_tokens_per_parameter, batch_tokens, num_parameters
     )
-    batch_blocks = _count_batch_blocks(training.batch_tokens, context_length, num_workers)
+    batch_sequences = _count_batch_sequences(training.batch_tokens, context_length, num_workers)
     if training.epoch_boundary == "exact":
         boundaries = _compute_exact_boundaries(total_tokens, epoch_tokens, context_length, num_workers)
     else:
         updates = _compute_update_boundaries(total_tokens, epoch_tokens, training.batch_tokens)
-        boundaries = tuple(batch_blocks * count for count in updates)
-    return TrainingPlan(context_length=context_length, batch_blocks=batch_blocks, boundaries=boundaries)
+        boundaries = tuple(batch_sequences * count for count in updates)
+    return TrainingPlan(context_length=context_length, batch_sequences=batch_sequences, boundaries=boundaries)
 
 
 def _resolve_budget(
@@ -226,7 +226,7 @@ def _resolve_budget(
     return Fraction(str(per_parameter)) * num_parameters
 
 
-def _count_batch_blocks(batch_tokens: int, context_length: int, num_workers: int) -> int:
+def _count_batch_sequences(batch_tokens: int, context_length: int, num_workers: int) -> int:
     sequences, remainder = divmod(batch_tokens, context_length)
     if remainder:
         nearest = max(1, round(batch_tokens / context_length)) * context_length
@@ -251,11 +251,11 @@ def _compute_exact_boundaries(
             f"training.epoch_tokens: a virtual epoch of {float(epoch):g} targets is shorter than one sequence of "
             f"{context_length}, so some epochs would be empty. Set it to {context_length} or more."
         )
-    total_blocks = math.ceil(total / context_length)
+    total_sequences = math.ceil(total / context_length)
     _check_num_epochs(math.ceil(total / epoch))
-    # The smallest k with ceil(k·epoch/T) >= total_blocks.
-    num_epochs = math.floor((total_blocks - 1) * context_length / epoch) + 1
-    boundaries = tuple(min(math.ceil(k * epoch / context_length), total_blocks) for k in range(1, num_epochs + 1))
+    # The smallest k with ceil(k·epoch/T) >= total_sequences.
+    num_epochs = math.floor((total_sequences - 1) * context_length / epoch) + 1
+    boundaries = tuple(min(math.ceil(k * epoch / context_length), total_sequences) for k in range(1, num_epochs + 1))
     for k, boundary in enumerate(boundaries, start=1):
         if boundary % num_workers:
             raise ConfigError(

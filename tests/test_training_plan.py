@@ -15,7 +15,7 @@ RECIPE = {"tokens_per_parameter": 20.0, "epoch_tokens_per_parameter": 0.5, "batc
 
 
 def updates(plan: TrainingPlan) -> list[tuple[int, int, int, bool]]:
-    return [(u.first_block, u.num_blocks, u.epoch, u.ends_epoch) for u in plan.remaining(Progress())]
+    return [(u.first_sequence, u.num_sequences, u.epoch, u.ends_epoch) for u in plan.remaining(Progress())]
 
 
 def per_epoch(plan: TrainingPlan) -> list[int]:
@@ -23,9 +23,9 @@ def per_epoch(plan: TrainingPlan) -> list[int]:
     return [b - a for a, b in zip([0, *ends], ends, strict=False)]
 
 
-def test_20m_recipe_has_the_published_blocks_epochs_and_updates() -> None:
+def test_20m_recipe_has_the_published_sequences_epochs_and_updates() -> None:
     plan = build_plan(training(**RECIPE), num_parameters=P_20M, context_length=1024)
-    assert (plan.total_blocks, plan.total_targets) == (398_507, 408_071_168)
+    assert (plan.total_sequences, plan.total_targets) == (398_507, 408_071_168)
     assert plan.boundaries[0] == 9_963
     assert (plan.num_epochs, plan.num_updates) == (40, 3_120)
     assert plan.boundaries[0] * 1024 == 10_202_112
@@ -34,9 +34,14 @@ def test_20m_recipe_has_the_published_blocks_epochs_and_updates() -> None:
 def test_20m_last_update_of_an_epoch_takes_the_remainder() -> None:
     plan = build_plan(training(**RECIPE), num_parameters=P_20M, context_length=1024)
     last = plan.update(77)
-    assert (last.first_block, last.num_blocks, last.epoch, last.ends_epoch) == (77 * 128, 9_963 - 77 * 128, 1, True)
+    assert (last.first_sequence, last.num_sequences, last.epoch, last.ends_epoch) == (
+        77 * 128,
+        9_963 - 77 * 128,
+        1,
+        True,
+    )
     assert last.end_targets == 10_202_112
-    assert plan.update(78).first_block == 9_963 and plan.update(78).epoch == 2
+    assert plan.update(78).first_sequence == 9_963 and plan.update(78).epoch == 2
 
 
 def test_packed_20m_budget_has_40_epochs_and_3119_updates() -> None:
@@ -46,7 +51,7 @@ def test_packed_20m_budget_has_40_epochs_and_3119_updates() -> None:
     assert plan.boundaries[-1] - plan.boundaries[-2] < plan.boundaries[0] == 9_968
 
 
-def test_small_budget_has_boundaries_at_6_12_and_17_blocks() -> None:
+def test_small_budget_has_boundaries_at_6_12_and_17_sequences() -> None:
     plan = build_plan(training(total_tokens=67, epoch_tokens=23, batch_tokens=16), num_parameters=1, context_length=4)
     assert plan.boundaries == (6, 12, 17)
     assert updates(plan) == [
@@ -58,7 +63,7 @@ def test_20m_whole_updates_has_the_published_epochs() -> None:
     plan = build_plan(training(**RECIPE, epoch_boundary="whole_updates"), num_parameters=P_20M, context_length=1024)
     assert per_epoch(plan)[:6] == [78, 78, 77, 78, 78, 78]
     assert (plan.num_updates, plan.total_targets, plan.num_epochs) == (3_113, 408_027_136, 40)
-    assert all(plan.update(i).num_blocks == 128 for i in (0, 77, 232, 3_112))
+    assert all(plan.update(i).num_sequences == 128 for i in (0, 77, 232, 3_112))
 
 
 def test_ratios_are_read_as_exact_decimals() -> None:
@@ -116,17 +121,17 @@ def test_updates_tile_the_stream_and_every_epoch_ends_once(total: int, epoch: in
     plan = build_plan(config, num_parameters=1, context_length=4)
     all_updates = list(plan.remaining(Progress()))
     assert [u.index for u in all_updates] == list(range(plan.num_updates))
-    assert [u.first_block for u in all_updates] == [0, *(u.end_block for u in all_updates[:-1])]
-    assert all_updates[-1].end_block == plan.total_blocks == -(-total // 4)
-    assert [u.end_block for u in all_updates if u.ends_epoch] == list(plan.boundaries)
-    assert all(1 <= u.num_blocks <= batch for u in all_updates)
+    assert [u.first_sequence for u in all_updates] == [0, *(u.end_sequence for u in all_updates[:-1])]
+    assert all_updates[-1].end_sequence == plan.total_sequences == -(-total // 4)
+    assert [u.end_sequence for u in all_updates if u.ends_epoch] == list(plan.boundaries)
+    assert all(1 <= u.num_sequences <= batch for u in all_updates)
 
 
 def test_remaining_starts_with_the_update_in_progress() -> None:
     plan = tiny_plan()
     inside = Progress(update=1, micro_step=1, sequences=6)
     assert [u.index for u in plan.remaining(inside)] == list(range(1, plan.num_updates))
-    assert list(plan.remaining(Progress(update=plan.num_updates, sequences=plan.total_blocks))) == []
+    assert list(plan.remaining(Progress(update=plan.num_updates, sequences=plan.total_sequences))) == []
 
 
 @pytest.mark.parametrize("position", [(1, 0, 5), (1, 1, 9), (0, 0, 1), (6, 0, 19), (9, 0, 20)])

@@ -50,8 +50,8 @@ def llama_engine(
 
 def accumulate(engine: SyncEngine, update: Update, *, split: int, stream: TinyStream) -> None:
     """Run the micro-steps of one update, with `split` blocks each."""
-    for first in range(update.first_block, update.end_block, split):
-        engine.accumulate(stream.batch(first, min(split, update.end_block - first)), update)
+    for first in range(update.first_sequence, update.end_sequence, split):
+        engine.accumulate(stream.batch(first, min(split, update.end_sequence - first)), update)
 
 
 def run_plan(

@@ -11,9 +11,9 @@ For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `
 Consensus errors exist only in decentralized training, where each worker is a replica of the model.
 
 The computation is split into resumable work units (`Part`). Each unit is one pass over the epoch for a group of
-directions of one kind. It saves the number of finished sequences (`num_blocks`; the data loader calls a sequence a
-block) and a running sum per direction. Noise directions are not saved: a resumed unit recomputes their gradients, which
-is about 3% of its work.
+directions of one kind. It saves the number of finished sequences (under the key
+`num_blocks`) and a running sum per direction. Noise directions are not saved: a resumed unit recomputes their
+gradients, which is about 3% of its work.
 
 Notation: D = number of parameters.
 """
@@ -98,7 +98,7 @@ class AlignmentStudy:
 
     def run(self, name: str, part: Part) -> None:
         """Accumulate v'Hv over the epoch for the directions of one work unit, saving its progress in `part`."""
-        indices, num_sequences = self._part_indices[name], self._epoch.num_blocks
+        indices, num_sequences = self._part_indices[name], self._epoch.num_sequences
         saved = part.read() or {"num_blocks": 0, "sums": [0.0] * len(indices)}
         if saved["num_blocks"] == num_sequences:
             return
@@ -106,7 +106,7 @@ class AlignmentStudy:
         self._progress.begin(
             f"{self.name}, {name}", steps=-(-(num_sequences - saved["num_blocks"]) // self._batch_size)
         )
-        for batch in self._epoch.iter_blocks(self._batch_size, first=saved["num_blocks"]):
+        for batch in self._epoch.iter_sequences(self._batch_size, first=saved["num_blocks"]):
             self._progress.step()
             forms = self._hessian(self._build_objective(batch)).quadratic_forms(directions)
             saved["sums"] = [total + form * batch.num_targets for total, form in zip(saved["sums"], forms, strict=True)]
@@ -115,9 +115,9 @@ class AlignmentStudy:
 
     def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
         """Summarize each kind as KIND/form, KIND/curvature and the other fields of `QuadraticForms`."""
-        if any(saved.get("num_blocks") != self._epoch.num_blocks for saved in progress.values()):
+        if any(saved.get("num_blocks") != self._epoch.num_sequences for saved in progress.values()):
             return None
-        num_targets = self._epoch.num_blocks * self._epoch.context_length
+        num_targets = self._epoch.num_sequences * self._epoch.context_length
         record: dict[str, Any] = {"num_targets": num_targets}
         for kind in dict.fromkeys(name.partition("_")[0] for name in self.parts):
             kind_progress = [saved for name, saved in progress.items() if name.startswith(f"{kind}_")]
@@ -134,7 +134,7 @@ class AlignmentStudy:
         """Build the direction vectors [D] and the statistics that are saved for each."""
         if kind == "noise":
             return self._build_noise_directions(indices)
-        objective = self._build_objective(next(iter(self._epoch.iter_blocks(1))))
+        objective = self._build_objective(next(iter(self._epoch.iter_sequences(1))))
         if kind == "random":
             vectors = [random_signs(objective, self._seed, index) for index in indices]
         else:

@@ -1,6 +1,6 @@
 """One epoch of data for an analysis: the first training epoch, or as many tokens that the run never trained on.
 
-An epoch is a fixed number of training tokens, not a pass over the corpus. Sequences (the data loader calls them blocks)
+An epoch is a fixed number of training tokens, not a pass over the corpus. Sequences
 and batches are formed as in training. In decentralized training, N workers may share one data stream. Each
 then takes every N-th sequence of an update, so one update yields N batches.
 
@@ -20,7 +20,7 @@ from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, data_seed, num_data_shards
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.loader import BlockStream, build_stream, open_group_stream
+from llama_c4.data.loading.loader import SequenceStream, build_stream, open_group_stream
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_group_tokens
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.training_plan import TrainingPlan
@@ -39,13 +39,13 @@ class Epoch:
     """
 
     name: str
-    stream: BlockStream
+    stream: SequenceStream
     updates: tuple[range, ...]
     num_workers: int
     context_length: int
 
     @property
-    def num_blocks(self) -> int:
+    def num_sequences(self) -> int:
         return self.updates[-1].stop - self.updates[0].start
 
     @property
@@ -53,7 +53,7 @@ class Epoch:
         """Number of per-worker batches in the epoch, N per update."""
         return len(self.updates) * self.num_workers
 
-    def iter_blocks(self, size: int, *, first: int = 0) -> Iterator[Batch]:
+    def iter_sequences(self, size: int, *, first: int = 0) -> Iterator[Batch]:
         """Iterate over the sequences from offset `first` in chunks of `size`. The last chunk may be smaller."""
         return self._iter_chunks(range(self.updates[0].start + first, self.updates[-1].stop), size, 0, 1)
 
@@ -96,7 +96,7 @@ def open_epoch(
     plan = build_run_plan(config)
     max_updates = min(num_updates or plan.num_updates, plan.num_updates)
     first_epoch = takewhile(lambda update: update.epoch == 1, map(plan.update, range(max_updates)))
-    updates = [range(update.first_block, update.end_block) for update in first_epoch]
+    updates = [range(update.first_sequence, update.end_sequence) for update in first_epoch]
     num_workers = num_data_shards(config.topology)
     seed = broadcast_to_workers(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
     if name == "seen":
@@ -105,42 +105,42 @@ def open_epoch(
             cache,
             context_length=plan.context_length,
             seed=seed,
-            total_blocks=plan.total_blocks,
+            total_sequences=plan.total_sequences,
             device=device,
             num_workers=num_workers,
             is_full_batch=is_batch_whole_set(config.data, config.training),
         )
     else:
-        stream, start = _open_unseen(config.data, cache, plan, num_blocks=updates[-1].stop, seed=seed, device=device)
+        stream, start = _open_unseen(config.data, cache, plan, num_sequences=updates[-1].stop, seed=seed, device=device)
         updates = [range(start + positions.start, start + positions.stop) for positions in updates]
     return Epoch(name, stream, tuple(updates), num_workers, plan.context_length)
 
 
 def _open_unseen(
-    data: DataConfig, cache: TokenCache, plan: TrainingPlan, *, num_blocks: int, seed: int, device: torch.device
-) -> tuple[BlockStream, int]:
+    data: DataConfig, cache: TokenCache, plan: TrainingPlan, *, num_sequences: int, seed: int, device: torch.device
+) -> tuple[SequenceStream, int]:
     """Open a loader v2 stream, and return it with the position of the first shard group after the training data."""
     context_length, group_size = plan.context_length, data.shuffle_group_size or 1
     fixed_tokens = data.fixed_tokens
-    num_trained_sequences = plan.total_blocks if fixed_tokens is None else fixed_tokens // context_length
+    num_trained_sequences = plan.total_sequences if fixed_tokens is None else fixed_tokens // context_length
     order = GroupOrder(
         [shard.num_tokens for shard in cache.train.shards],
         group_size=group_size,
         context_length=context_length,
         seed=None,
         complete=cache.train.complete,
-        stride=cache.train.block_stride(context_length),
+        stride=cache.train.sequence_stride(context_length),
     )
     # Loader v1 may have read into an incomplete last group, in which case no unseen group remains.
     last_trained_sequence = min(num_trained_sequences, order.capacity) - 1
     start = order.span(order.find_span(last_trained_sequence)).end_position if last_trained_sequence >= 0 else 0
-    if start + num_blocks > order.capacity:
+    if start + num_sequences > order.capacity:
         required_tokens = count_required_group_tokens(
-            start + num_blocks,
+            start + num_sequences,
             shard_tokens=data.shard_tokens,
             group_size=group_size,
             context_length=context_length,
-            stride=cache.train.block_stride(context_length),
+            stride=cache.train.sequence_stride(context_length),
         )
         raise DataError(
             f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "
@@ -151,7 +151,7 @@ def _open_unseen(
         context_length=context_length,
         group_size=group_size,
         seed=seed if data.shuffle_blocks else None,
-        total_blocks=start + num_blocks,
+        total_sequences=start + num_sequences,
         device=device,
         prefetch=False,
     )

@@ -16,7 +16,7 @@ import numpy as np
 
 from llama_c4.config.schema import EvaluationConfig, FullBatchConfig, RunConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime
@@ -82,7 +82,7 @@ def _recompute_micro_batch_loss(
         sequence_indices = np.arange(
             index * micro_batch_size, min((index + 1) * micro_batch_size, fixed_tokens // context_length)
         )
-        batch = read_blocks(cache.train, sequence_indices, context_length=context_length, device=runtime.device)
+        batch = read_sequences(cache.train, sequence_indices, context_length=context_length, device=runtime.device)
         with preserve_state(model), seed_micro_batch(model, next_update, index), runtime.autocast():
             loss_sums.append(float(model.train().loss_sum(batch.tokens, batch.targets)))
     num_targets = int(rows["num_targets"][indices].sum())

@@ -280,13 +280,13 @@ def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
     trained_length = config.model.context_length
     if inputs.is_foreign:
         context_length = settings.context_length or min(trained_length, DEFAULT_SEQUENCE_LENGTH)
-        num_trained = cache.train.num_blocks(context_length)
+        num_trained = cache.train.num_sequences(context_length)
     else:
         context_length = settings.context_length or trained_length
-        num_trained = min(build_run_plan(config).total_blocks, cache.train.num_blocks(trained_length))
+        num_trained = min(build_run_plan(config).total_sequences, cache.train.num_sequences(trained_length))
         if config.data.fixed_tokens is not None:
             num_trained = config.data.fixed_tokens // trained_length
-        num_trained = min(num_trained * trained_length // context_length, cache.train.num_blocks(context_length))
+        num_trained = min(num_trained * trained_length // context_length, cache.train.num_sequences(context_length))
     if num_trained < 2 and inputs.is_foreign:
         raise DataError(
             f"{cache.path} has {cache.train.num_tokens} training tokens, fewer than two sequences of {context_length}. "

@@ -104,7 +104,7 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     from llama_c4.config.compose import compose_config
     from llama_c4.config.workers import num_data_shards
     from llama_c4.data.cache import TokenCache
-    from llama_c4.data.cache_match import count_usable_blocks
+    from llama_c4.data.cache_match import count_usable_sequences
     from llama_c4.run.estimate import build_run_plan
 
     config = compose_config(overrides)
@@ -112,14 +112,14 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
         return overrides
     cache, context_length = TokenCache.open(Path(config.data.cache_dir)), config.model.context_length
     num_batch_shards = num_data_shards(config.topology)
-    usable_sequences = count_usable_blocks(cache, config.data, context_length)  # a block is one training sequence
-    if not usable_sequences and cache.train.num_blocks(context_length):  # too small for loader v2's shuffle
+    usable_sequences = count_usable_sequences(cache, config.data, context_length)
+    if not usable_sequences and cache.train.num_sequences(context_length):  # too small for loader v2's shuffle
         overrides = [*overrides, "loader=v1"]
         config = compose_config(overrides)
-        usable_sequences = count_usable_blocks(cache, config.data, context_length)
+        usable_sequences = count_usable_sequences(cache, config.data, context_length)
     usable_sequences -= usable_sequences % num_batch_shards
     try:
-        if not usable_sequences or build_run_plan(config).total_blocks <= usable_sequences:
+        if not usable_sequences or build_run_plan(config).total_sequences <= usable_sequences:
             return overrides
     except ConfigError:  # `train` will report it
         return overrides

@@ -14,7 +14,6 @@ three kinds:
 Terms used below:
 
 * A *target* is one predicted token, and an *update* is one optimizer step.
-* A *block* of data is one sequence of `model.context_length` targets.
 * The *cache* is the tokenized dataset on disk. The *fixed set* is a subset of it that a run trains on repeatedly.
 * A *virtual epoch* is the interval between two validations, not a pass over the data.
 * *Packed workers* are model replicas for decentralized training, in one process or on ranks. They are unrelated to

@@ -2,7 +2,7 @@
 
 A cache is a folder with the shards of two splits, `train` and `validation`, an exact copy of the tokenizer, and
 `manifest.json`, which is written last. A split is the concatenation of its shards, and every shard except the last has
-`shard_tokens` tokens. Training reads a split in sequences (`blocks` in the code) of T + 1 tokens, which give T inputs
+`shard_tokens` tokens. Training reads a split in sequences of T + 1 tokens, which give T inputs
 and T targets for context length T. This module does not import torch, so that a cache can be inspected on a login node.
 
 Manifest keys:
@@ -174,12 +174,14 @@ class TokenSplit:
         self.padding_id = padding_id
         self.num_targets = self.num_tokens - 1 if num_targets is None else num_targets
 
-    def num_blocks(self, context_length: int) -> int:
+    def num_sequences(self, context_length: int) -> int:
         """Count the full sequences of `context_length` + 1 tokens."""
-        stride = self.block_stride(context_length)
+        stride = self.sequence_stride(context_length)
         return max(0, (self.num_tokens - context_length - 1) // stride + 1)
 
-    def block_stride(self, context_length: int) -> int:
+    num_blocks = num_sequences  # a released name
+
+    def sequence_stride(self, context_length: int) -> int:
         """Return the number of tokens between the starts of consecutive sequences.
 
         The stride is T in a token stream, where adjacent sequences share one token, and T + 1 with sequence packing.

@@ -1,6 +1,6 @@
 """Check that a token cache matches a config: corpus, tokenizer, vocabulary and token count.
 
-In the code, a `block` is one training sequence. The cache's manifest is described in `cache.py`.
+The cache's manifest is described in `cache.py`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def check_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> None
 def check_evaluation_splits(cache: TokenCache, evaluation: EvaluationConfig, *, context_length: int) -> None:
     """Raise DataError if the cache has too few tokens for a validation sequence or for the training sample."""
     split, length = cache.validation, evaluation.context_length or context_length
-    if not split.num_blocks(length):
+    if not split.num_sequences(length):
         key = "model.context_length" if evaluation.context_length is None else "evaluation.context_length"
         raise DataError(
             f"{cache.path}: the validation split has {split.num_tokens} tokens, but one sequence needs "
@@ -86,7 +86,7 @@ def check_evaluation_splits(cache: TokenCache, evaluation: EvaluationConfig, *, 
             f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
         )
     num_sampled = evaluation.sampled_train_tokens
-    if num_sampled is not None and num_sampled // context_length > cache.train.num_blocks(context_length):
+    if num_sampled is not None and num_sampled // context_length > cache.train.num_sequences(context_length):
         raise DataError(
             f"evaluation.sampled_train_tokens={num_sampled}: exceeds the {cache.train.num_tokens} training tokens in "
             f"{cache.path}. Lower it, or prepare more data."
@@ -366,7 +366,7 @@ def find_capacity_error(
     cache: TokenCache,
     data: DataConfig,
     *,
-    needed_blocks: int,
+    needed_sequences: int,
     context_length: int,
     num_workers: int = 1,
     budget: str = "training.total_tokens",
@@ -378,7 +378,7 @@ def find_capacity_error(
     Args:
         cache: The token cache.
         data: The data config, which sets the loader, the shuffle groups and the source.
-        needed_blocks: Number of sequences that the entire run consumes.
+        needed_sequences: Number of sequences that the entire run consumes.
         context_length: Tokens per sequence.
         num_workers: Number of model replicas in decentralized training. If the message suggests a smaller
             budget, its number of sequences is a multiple of this number.
@@ -396,15 +396,15 @@ def find_capacity_error(
             "prepare another data.cache_dir with training text in data.files."
         )
     if data.fixed_tokens is not None:
-        needed_blocks = data.fixed_tokens // context_length
-    sequences_per_pass = _count_blocks_per_pass(cache, data, context_length)
-    usable_sequences = count_usable_blocks(cache, data, context_length)
-    if needed_blocks <= usable_sequences:
+        needed_sequences = data.fixed_tokens // context_length
+    sequences_per_pass = _count_sequences_per_pass(cache, data, context_length)
+    usable_sequences = count_usable_sequences(cache, data, context_length)
+    if needed_sequences <= usable_sequences:
         return None
     command = command or (lambda changes: " ".join(["llama-c4 prepare …", *(f"{k}={v}" for k, v in changes.items())]))
-    required_tokens = count_required_tokens(data, total_blocks=needed_blocks, context_length=context_length)
+    required_tokens = count_required_tokens(data, total_sequences=needed_sequences, context_length=context_length)
     problem = (
-        f"data.cache_dir={cache.path}: the run needs {needed_blocks} sequences of {context_length} targets, but the "
+        f"data.cache_dir={cache.path}: the run needs {needed_sequences} sequences of {context_length} targets, but the "
         f"cache's {cache.train.num_tokens} training tokens provide {usable_sequences}"
     )
     if data.passes > 1:
@@ -414,13 +414,13 @@ def find_capacity_error(
     if data.fixed_tokens is not None:
         reduce_hint = f"set data.fixed_tokens={suggested_sequences * context_length}"
     alternative = f", or {reduce_hint}" if suggested_sequences else ""
-    if not usable_sequences and cache.train.num_blocks(context_length) >= needed_blocks:
+    if not usable_sequences and cache.train.num_sequences(context_length) >= needed_sequences:
         alternative = ", or choose loader=v1, which does not need a full shard group"
     if isinstance(data, MarkovConfig):
         overrides = {"data.train_tokens": required_tokens, "data.cache_dir": f"{cache.path}-{required_tokens}"}
         return f"{problem}. Prepare a larger cache: `{command(overrides)}`{alternative}"
     if cache.train.complete:
-        passes_hint = f"set data.passes={-(-needed_blocks // sequences_per_pass)} to repeat the corpus, or "
+        passes_hint = f"set data.passes={-(-needed_sequences // sequences_per_pass)} to repeat the corpus, or "
         repeat_hint = passes_hint if sequences_per_pass and data.fixed_tokens is None else ""
         return f"{problem}, and the corpus is exhausted. Data is not repeated by default: {repeat_hint}{reduce_hint}"
     is_sized_by_budget = isinstance(data, C4Config | HubConfig | TokenFilesConfig) and data.train_tokens is None
@@ -428,20 +428,20 @@ def find_capacity_error(
     return f"{problem}. Prepare more tokens: `{prepare_command}`{alternative}"
 
 
-def count_usable_blocks(cache: TokenCache, data: DataConfig, context_length: int) -> int:
+def count_usable_sequences(cache: TokenCache, data: DataConfig, context_length: int) -> int:
     """Count the sequences that a run can read, summed over all passes over the data (`data.passes`)."""
-    return _count_blocks_per_pass(cache, data, context_length) * (data.passes if data.fixed_tokens is None else 1)
+    return _count_sequences_per_pass(cache, data, context_length) * (data.passes if data.fixed_tokens is None else 1)
 
 
-def _count_blocks_per_pass(cache: TokenCache, data: DataConfig, context_length: int) -> int:
+def _count_sequences_per_pass(cache: TokenCache, data: DataConfig, context_length: int) -> int:
     if data.fixed_tokens is not None or data.loader == "v1" or data.shuffle_group_size is None:
-        return cache.train.num_blocks(context_length)
+        return cache.train.num_sequences(context_length)
     order = GroupOrder(
         [shard.num_tokens for shard in cache.train.shards],
         group_size=data.shuffle_group_size,
         context_length=context_length,
         seed=None,
         complete=cache.train.complete,
-        stride=cache.train.block_stride(context_length),
+        stride=cache.train.sequence_stride(context_length),
     )
     return order.capacity

@@ -1,6 +1,6 @@
 """Stream the fixed set: the first M sequences of a cache (`data.fixed_tokens`), which a run trains on repeatedly.
 
-In the code, a sequence is called a `block`. Pass k over the set covers stream positions [k·M, (k+1)·M). Full-batch
+Pass k over the set covers stream positions [k·M, (k+1)·M). Full-batch
 training reads the set in file order in every pass, so each micro-batch always has the same sequences. If a batch is
 smaller than the set, pass k is shuffled with the seed SeedSequence([seed, 2, k]).
 """
@@ -17,8 +17,8 @@ import torch
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.block_stream import compute_stream_digest
-from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
+from llama_c4.data.loading.indexed_sequences import InMemorySequences
+from llama_c4.data.loading.shuffled_stream import compute_stream_digest
 
 _IDENTITY_LABELS = {
     "cache_identity": "the token cache (data.cache_dir)",
@@ -30,54 +30,56 @@ _IDENTITY_LABELS = {
 
 @final
 class FixedSetStream:
-    """A `BlockStream` that makes repeated passes over the fixed set.
+    """A `SequenceStream` that makes repeated passes over the fixed set.
 
     Attributes:
-        blocks: The set in file order, read once and kept in memory in the cache's token type.
+        sequences: The set in file order, read once and kept in memory in the cache's token type.
     """
 
     def __init__(
-        self, cache: TokenCache, *, num_blocks: int, context_length: int, seed: int | None, device: torch.device
+        self, cache: TokenCache, *, num_sequences: int, context_length: int, seed: int | None, device: torch.device
     ) -> None:
         """Read the set into memory.
 
         Args:
             cache: The token cache. Its training split must have at least M sequences.
-            num_blocks: M, the number of sequences in the set.
+            num_sequences: M, the number of sequences in the set.
             context_length: Tokens per sequence.
             seed: Shuffle seed of the passes; None keeps file order.
             device: Device of the batches.
         """
-        self.blocks = InMemoryBlocks(cache.train, np.arange(num_blocks), context_length=context_length)
-        self._split, self._num_blocks, self._seed, self._device = cache.train, num_blocks, seed, device
+        self.sequences = InMemorySequences(cache.train, np.arange(num_sequences), context_length=context_length)
+        self._split, self._num_sequences, self._seed, self._device = cache.train, num_sequences, seed, device
         self._ancestors = cache.ancestors
         self._identity = {
             "version": "fixed",
             "cache_identity": cache.identity,
             "context_length": context_length,
-            "num_blocks": num_blocks,
+            "num_blocks": num_sequences,
             "seed": seed,
         }
         self._cached_pass_order = lru_cache(maxsize=2)(self._compute_pass_order)
 
     def _compute_pass_order(self, pass_index: int) -> np.ndarray:
         if self._seed is None:
-            return np.arange(self._num_blocks)
-        return np.random.default_rng(np.random.SeedSequence([self._seed, 2, pass_index])).permutation(self._num_blocks)
+            return np.arange(self._num_sequences)
+        return np.random.default_rng(np.random.SeedSequence([self._seed, 2, pass_index])).permutation(
+            self._num_sequences
+        )
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences at positions [first, first + count), which may span several passes."""
-        pass_indices, offsets = np.divmod(np.arange(first, first + count), self._num_blocks)
+        pass_indices, offsets = np.divmod(np.arange(first, first + count), self._num_sequences)
         sequence_indices = np.concatenate(
             [self._cached_pass_order(int(k))[offsets[pass_indices == k]] for k in np.unique(pass_indices)]
         )
-        return self.blocks.gather(sequence_indices, device=self._device)
+        return self.sequences.gather(sequence_indices, device=self._device)
 
-    def digest(self, num_blocks: int) -> str:
+    def digest(self, num_sequences: int) -> str:
         """Hash the content and order of the first pass. That pass determines all later passes."""
-        length = self.blocks.context_length
+        length = self.sequences.context_length
         return compute_stream_digest(
-            self._split, [self._cached_pass_order(0)], num_blocks=num_blocks, context_length=length
+            self._split, [self._cached_pass_order(0)], num_sequences=num_sequences, context_length=length
         )
 
     def close(self) -> None:

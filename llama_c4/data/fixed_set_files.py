@@ -1,6 +1,6 @@
 """Store a fixed set (a fixed training subset) in the file layout of github.com/shawnghu/nanogpt-fullbatch.
 
-The set is the first M sequences (`blocks` in the code) of a token cache, one per row. T is the context length.
+The set is the first M sequences of a token cache, one per row. T is the context length.
 
     train_tokens.npy             uint16 [M, T + 1] (uint32 if the cache is): inputs are row[:T], targets row[1:]
     attention_segment_ends.npy   int32 [M, segments]: ascending ends of each row's attention segments, padded with T;
@@ -217,7 +217,7 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
 def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
     if cache.train.padding_id is not None:
         raise DataError(f"{cache.path}: a fixed set cannot hold padding. Prepare a cache with data.padded_rows=false.")
-    available = cache.train.num_blocks(spec.context_length)
+    available = cache.train.num_sequences(spec.context_length)
     if spec.num_rows > available:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
         raise DataError(
@@ -356,7 +356,7 @@ def _write_tokens(path: Path, cache: TokenCache, spec: FixedSetSpec) -> tuple[li
 
 def _read_rows(cache: TokenCache, spec: FixedSetSpec) -> Iterator[np.ndarray]:
     """Yield the rows in order, in chunks [n, T + 1]."""
-    length, stride = spec.context_length, cache.train.block_stride(spec.context_length)
+    length, stride = spec.context_length, cache.train.sequence_stride(spec.context_length)
     rows_per_chunk = max(1, _CHUNK_TOKENS // length)
     for first in range(0, spec.num_rows, rows_per_chunk):
         count = min(rows_per_chunk, spec.num_rows - first)

@@ -209,7 +209,7 @@ def check_runs(runs: Sequence[ForecastRun], states: Sequence[RunState]) -> tuple
     plans = {index: build_run_plan(state.config) for index, state in enumerate(states) if not state.has_ended}
     for index in sorted(plans, key=lambda n: -(states[n].config.data.fixed_tokens or plans[n].total_targets)):
         config, plan = states[index].config, plans[index]
-        key, cache_dir = (repr(config.data), repr(config.model), plan.total_blocks), config.data.cache_dir
+        key, cache_dir = (repr(config.data), repr(config.model), plan.total_sequences), config.data.cache_dir
         try:
             shared = RunInputs(plan, opened[key].cache) if key in opened else None
             run_inputs[index] = opened[key] = check_inputs(states[index], runs[index].overrides, opened=shared)

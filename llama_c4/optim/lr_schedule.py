@@ -39,7 +39,7 @@ def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: Trai
 
     This runs the user's code if the schedule is custom.
     """
-    peak_lr, batch_tokens = get_reference_lr(optim), plan.batch_blocks * plan.context_length
+    peak_lr, batch_tokens = get_reference_lr(optim), plan.batch_sequences * plan.context_length
     if isinstance(schedule, CustomScheduleConfig):
         from llama_c4.optim.custom_schedule import tabulate_schedule
 

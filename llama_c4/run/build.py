@@ -1,8 +1,7 @@
 """Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run.
 
 Packed workers are the model replicas of decentralized training, batched on each device. The recipe is the set
-of settings that affect the result. The token cache is the tokenized dataset on disk. In identifiers, a block is a
-sequence, and `targets` is a count of tokens.
+of settings that affect the result. The token cache is the tokenized dataset on disk.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from llama_c4.config.workers import (
 )
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache, compare_cache
-from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.loader import SequenceStream, build_stream
 from llama_c4.data.loading.sharding import RankStream, SeparateStreams, SharedStream, SplitStream
 from llama_c4.model.arena import Arena
 from llama_c4.model.custom import build_custom_model
@@ -95,7 +94,7 @@ def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -
     return min(config.training.micro_batch_size, -(-batch_sequences // _count_batch_shards(config, ranks)))
 
 
-def count_micro_step_blocks(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
+def count_micro_step_sequences(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
     """Count the sequences that a full micro-step reads, over all ranks and workers that split the stream."""
     return (
         resolve_micro_batch_size(config, ranks) * _count_batch_shards(config, ranks) * num_data_shards(config.topology)
@@ -149,7 +148,7 @@ def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
     )
 
 
-def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime: Runtime) -> BlockStream:
+def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime: Runtime) -> SequenceStream:
     """Build the training stream for this rank or for packed workers. Raises DataError if the cache is too small."""
     topology, seed, ranks = config.topology, data_seed(config.runtime), runtime.ranks
     open_stream = partial(
@@ -157,7 +156,7 @@ def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPl
         config.data,
         cache,
         context_length=plan.context_length,
-        total_blocks=plan.total_blocks,
+        total_sequences=plan.total_sequences,
         device=runtime.device,
         num_workers=num_data_shards(topology),
         is_full_batch=is_batch_whole_set(config.data, config.training),
@@ -325,7 +324,7 @@ def build_engine(
         engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
         return engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
     trainable = [p for p in model.parameters() if p.requires_grad]
-    num_micro_batches = -(-plan.batch_blocks // micro_batch_size)
+    num_micro_batches = -(-plan.batch_sequences // micro_batch_size)
     return (GraphedFullBatchEngine if runtime.cuda_graph else FullBatchEngine)(
         model,
         optimizer,

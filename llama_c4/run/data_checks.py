@@ -129,7 +129,7 @@ def _select_data_overrides(overrides: list[str]) -> list[str]:
     reduced = [arg for arg in overrides if not arg.startswith(NON_DATA_PREFIXES)]
     try:
         configs = [compose_config(candidate) for candidate in (overrides, reduced)]
-        requirements = [(config.data, config.model, build_run_plan(config).total_blocks) for config in configs]
+        requirements = [(config.data, config.model, build_run_plan(config).total_sequences) for config in configs]
     except ConfigError:  # a dropped override is required by another override or by a sweep file
         return overrides
     return reduced if requirements[0] == requirements[1] else overrides
@@ -141,7 +141,7 @@ def _open_sufficient_cache(config: RunConfig, plan: TrainingPlan, overrides: Seq
     error = find_capacity_error(
         cache,
         config.data,
-        needed_blocks=plan.total_blocks,
+        needed_sequences=plan.total_sequences,
         context_length=config.model.context_length,
         num_workers=num_data_shards(config.topology),
         budget=" ".join([*_build_budget_resets(overrides), TOTAL_TOKENS_KEY]),

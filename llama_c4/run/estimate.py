@@ -62,7 +62,7 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
         context_length=config.model.context_length,
         num_workers=num_data_shards(config.topology),
     )
-    misaligned_end = next((end for end in plan.boundaries if end % plan.batch_blocks), None)
+    misaligned_end = next((end for end in plan.boundaries if end % plan.batch_sequences), None)
     if is_batch_whole_set(config.data, config.training) and misaligned_end is not None:
         fixed_tokens = config.data.fixed_tokens
         raise ConfigError(

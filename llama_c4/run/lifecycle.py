@@ -14,7 +14,7 @@ import numpy as np
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.schema import FullBatchConfig, RunConfig
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.data_checks import RunInputs
@@ -79,7 +79,7 @@ class Run(Replica):
         self,
         config: RunConfig,
         shared: SharedContext,
-        stream: BlockStream,
+        stream: SequenceStream,
         engine: Trainable,
         folder: RunFolder,
         clock: TrainingClock,
@@ -220,7 +220,7 @@ class Run(Replica):
         loaded_checkpoint = self.checkpoint_loader.loaded
         digests = dict(self.trunk.lineage) if loaded_checkpoint else {"initial_weights": hash_weights(self.engine)}
         if loaded_checkpoint is None or loaded_checkpoint.is_extended or self.trunk.lineage:
-            digests["blocks"] = self.stream.digest(self.plan.total_blocks)
+            digests["blocks"] = self.stream.digest(self.plan.total_sequences)
         self.folder.record_start(
             config_yaml=self._header.config,
             code_version=self._header.code_version,

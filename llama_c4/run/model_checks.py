@@ -80,9 +80,9 @@ class _ModelCheck:
         ranks, plan = self._runtime.ranks, build_run_plan(self._config)
         rows = resolve_micro_batch_size(self._config, ranks)
         step = rows * ranks.size
-        last_sizes = {(end - start) % plan.batch_blocks for start, end in pairwise((0, *plan.boundaries))}
+        last_sizes = {(end - start) % plan.batch_sequences for start, end in pairwise((0, *plan.boundaries))}
         problem = "it calls torch.distributed, but a rank without data skips the model"
-        if uneven := [size for size in (plan.batch_blocks, *sorted(last_sizes)) if 0 < size % step <= step - rows]:
+        if uneven := [size for size in (plan.batch_sequences, *sorted(last_sizes)) if 0 < size % step <= step - rows]:
             raise ConfigError(
                 f"{self.subject}: {problem}, as in an update of {uneven[0] * plan.context_length} targets. Make the "
                 f"batch size, epoch length and budget multiples of {step * plan.context_length} targets, or "

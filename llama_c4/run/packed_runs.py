@@ -24,7 +24,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.packed_runs import build_pack_config
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.workers import data_seed, require_scalar
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.data.loading.sharding import SeparateStreams
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import build_lr_function
@@ -172,7 +172,7 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop, outcomes: dict[str, Job
                 starts[worker] = start
         start = source = None  # each run frees the source's tensors once it has loaded them
         seed_global_generators(require_scalar(configs[0].runtime.seed))
-        streams_by_seed: dict[int, BlockStream] = {}
+        streams_by_seed: dict[int, SequenceStream] = {}
         for config in configs:
             seed = require_scalar(data_seed(config.runtime))
             if seed not in streams_by_seed:

@@ -49,7 +49,7 @@ def run_preparation(
     if isinstance(config.data, TokenFilesConfig) and config.data.files is not None:
         check_segments(Path(config.data.files).expanduser(), config.model)
     context_length = config.model.context_length
-    # Compute only the token budget, which `total_blocks` counts in sequences. Errors that matter only for training
+    # Compute only the token budget, which `total_sequences` counts in sequences. Errors that matter only for training
     # should not prevent preparing the data.
     plan = build_plan(
         config.training, num_parameters=num_budget_parameters(config.model), context_length=context_length
@@ -60,7 +60,7 @@ def run_preparation(
         vocab_size=config.model.vocab_size,
         context_length=context_length,
         train_tokens_needed=count_required_tokens(
-            config.data, total_blocks=plan.total_blocks, context_length=context_length
+            config.data, total_sequences=plan.total_sequences, context_length=context_length
         ),
         verify=verify,
         accept_code_change=config.run.code_change == "accept",
@@ -77,7 +77,7 @@ def run_preparation(
         error = find_capacity_error(
             cache,
             config.data,
-            needed_blocks=plan.total_blocks,
+            needed_sequences=plan.total_sequences,
             context_length=context_length,
             command=partial(format_prepare_command, overrides),
         )

@@ -21,8 +21,8 @@ from llama_c4.config.schema import EvaluationConfig, RunConfig, TopologyConfig
 from llama_c4.config.validation.rules import list_measured_dynamics, measures_micro_batches
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set import FixedSetStream
-from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.indexed_sequences import InMemorySequences
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.data.loading.sharding import RankStream
 from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.dynamics.objective import ProbeSet
@@ -137,7 +137,7 @@ def build_probes(
         forward_passes = ForwardPasses(
             shared.cache.validation,
             choose_subset(
-                shared.cache.validation.num_blocks(context_length),
+                shared.cache.validation.num_sequences(context_length),
                 subset_blocks=evaluation.subset_blocks,
                 seed=evaluation.subset_seed,
             ),
@@ -172,7 +172,7 @@ class _RestoringProbe:
 
 
 def share_dynamics(
-    config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine
+    config: RunConfig, shared: SharedContext, stream: SequenceStream, engine: Engine
 ) -> tuple[Passes, MicroBatchObserver | None]:
     """Set up this rank's part in the dynamics of a data-parallel run. Every rank must call this function once.
 
@@ -191,13 +191,18 @@ def share_dynamics(
     return DistributedPasses(ranks, engine.model, replicas), observer
 
 
-def _get_fixed_set(stream: BlockStream) -> InMemoryBlocks | None:
+def _get_fixed_set(stream: SequenceStream) -> InMemorySequences | None:
     full_stream = stream.stream if isinstance(stream, RankStream) else stream
-    return full_stream.blocks if isinstance(full_stream, FixedSetStream) else None
+    return full_stream.sequences if isinstance(full_stream, FixedSetStream) else None
 
 
 def build_dynamics_recorder(
-    config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine, run_dir: Path, clock: TrainingClock
+    config: RunConfig,
+    shared: SharedContext,
+    stream: SequenceStream,
+    engine: Engine,
+    run_dir: Path,
+    clock: TrainingClock,
 ) -> DynamicsRecorder | None:
     """Build the dynamics recorder. Return None if nothing is measured or the run simulates decentralized training.
 
@@ -217,7 +222,7 @@ def build_dynamics_recorder(
         train_split = shared.cache.train
         sequences = spread_set(
             train_split,
-            num_blocks=min(shared.plan.total_blocks, train_split.num_blocks(context_length))
+            num_blocks=min(shared.plan.total_sequences, train_split.num_sequences(context_length))
             if fixed_tokens is None
             else fixed_tokens // context_length,
             wanted=config.dynamics.probe_sequences,
@@ -229,11 +234,11 @@ def build_dynamics_recorder(
         return sequences
 
     def compute_fixed_set_losses(model: LanguageModel, state: ResumeState) -> np.ndarray:
-        blocks = _get_fixed_set(stream)
-        assert blocks is not None  # guaranteed by config validation
+        fixed_set = _get_fixed_set(stream)
+        assert fixed_set is not None  # guaranteed by config validation
         return token_losses(
             model,
-            blocks,
+            fixed_set,
             batch_size=config.evaluation.batch_size,
             runtime=runtime,
             stop_requested=is_stopped,

@@ -16,9 +16,9 @@ import torch
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import RunConfig
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import Engine, count_micro_step_blocks, select_validated_models
+from llama_c4.run.build import Engine, count_micro_step_sequences, select_validated_models
 from llama_c4.run.data_parallel.coordination import build_agreement_rule
 from llama_c4.run.extensions import build_callback_runner
 from llama_c4.run.probes import SharedContext, Trainable, build_evaluation_probes
@@ -63,7 +63,7 @@ class Replica:
         self,
         config: RunConfig,
         shared: SharedContext,
-        stream: BlockStream,
+        stream: SequenceStream,
         engine: Trainable,
         path: Path,
         logger: RunLogger | None = None,
@@ -144,7 +144,7 @@ class Replica:
             self.stream,
             self.plan,
             self.progress,
-            micro_batch_size=count_micro_step_blocks(self.config, self.ranks),
+            micro_batch_size=count_micro_step_sequences(self.config, self.ranks),
             get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan),
             checkpoints=self.store,
             logger=gather_if_distributed(self.logger, self.engine, agrees_after, self.logger.read_clock),

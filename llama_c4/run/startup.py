@@ -19,7 +19,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import CustomModelConfig, CustomScheduleConfig, LlamaConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, num_workers
 from llama_c4.data.cache import describe_cache
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.log import get_logger, log_once
 from llama_c4.model.accounting import num_budget_parameters, num_parameters
 from llama_c4.model.fused_llama import check_fast_path
@@ -137,7 +137,7 @@ class Assembly:
     config: RunConfig
     inputs: RunInputs
     runtime: Runtime
-    stream: BlockStream
+    stream: SequenceStream
     start: Start | None
     weights: Mapping[str, Tensor] | None
     engine: Engine = field(init=False)
@@ -237,7 +237,7 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
 
     if isinstance(config.lr_schedule, CustomScheduleConfig):
         return
-    batch_tokens = plan.batch_blocks * plan.context_length
+    batch_tokens = plan.batch_sequences * plan.context_length
     warmup = compute_warmup_tokens(config.lr_schedule, batch_tokens=batch_tokens, total_targets=total_targets)
     if 2 * warmup > total_targets:
         problem = f"the warm-up takes {float(warmup / total_targets):.0%} of the run"

@@ -16,7 +16,7 @@ from llama_c4 import __version__
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import DataConfig, RunConfig
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import is_mid_round
@@ -84,7 +84,7 @@ def build_logger(
 
 
 def build_components(
-    engine: Trainable, progress: Progress, stream: BlockStream, logger: RunLogger, recorder: Recorder | None
+    engine: Trainable, progress: Progress, stream: SequenceStream, logger: RunLogger, recorder: Recorder | None
 ) -> Components:
     """Collect the components whose state is saved in every checkpoint."""
     return Components(
@@ -230,7 +230,7 @@ class _LoaderState:
     The loader's state follows from the number of consumed sequences, so loading only validates the saved state.
     """
 
-    def __init__(self, stream: BlockStream, progress: Progress) -> None:
+    def __init__(self, stream: SequenceStream, progress: Progress) -> None:
         self._stream, self._progress = stream, progress
 
     def state_dict(self) -> dict[str, Any]:

@@ -121,7 +121,7 @@ def describe_trunk(config: RunConfig) -> Trunk | None:
     return Trunk(
         recipe=hashlib.sha256(json.dumps(recipe, sort_keys=True).encode()).hexdigest(),
         update=update,
-        sequences=plan.update(update - 1).end_block,
+        sequences=plan.update(update - 1).end_sequence,
         total_targets=plan.total_targets,
         settings={
             key: value

@@ -20,7 +20,7 @@ from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
 class Stream(Protocol):
-    """Random access to the training sequences, in training order. Identifiers call a sequence a block."""
+    """Random access to the training sequences, in training order."""
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences at positions [first, first + count)."""
@@ -132,10 +132,10 @@ def train(
                 ranks.agree()
             for update in plan.remaining(progress):
                 # Gradient accumulation.
-                while progress.sequences < update.end_block:
-                    num_sequences = min(micro_batch_size, update.end_block - progress.sequences)
+                while progress.sequences < update.end_sequence:
+                    num_sequences = min(micro_batch_size, update.end_sequence - progress.sequences)
                     batch = stream.batch(progress.sequences, num_sequences)
-                    batch = replace(batch, ends_update=progress.sequences + num_sequences == update.end_block)
+                    batch = replace(batch, ends_update=progress.sequences + num_sequences == update.end_sequence)
                     with hooks.micro_batch(batch, update) if hooks else nullcontext():
                         engine.accumulate(batch, update)
                     progress.advance(num_sequences)

@@ -86,8 +86,8 @@ def check_reproducibility(
     update = plan.update(progress.update)
 
     def load_micro_batch(index: int) -> Batch:
-        first_sequence = update.first_block + index * micro_batch_size
-        return stream.batch(first_sequence, min(micro_batch_size, update.end_block - first_sequence))
+        first_sequence = update.first_sequence + index * micro_batch_size
+        return stream.batch(first_sequence, min(micro_batch_size, update.end_sequence - first_sequence))
 
     with treat_compiler_error_as_stop(stop_requested):
         nondeterministic_names = find_nondeterministic_gradients(engine, load_micro_batch(0), update)

@@ -131,7 +131,7 @@ def test_small_batches_have_the_published_updates_and_warm_up() -> None:
             config.training, num_parameters=num_parameters(config.model), context_length=512, num_workers=4
         )
         assert 0 <= updates - plan.num_updates <= 3
-        assert (plan.batch_blocks, config.lr_schedule.warmup_steps) == (sequences, warmup)
+        assert (plan.batch_sequences, config.lr_schedule.warmup_steps) == (sequences, warmup)
 
 
 @pytest.mark.parametrize(

@@ -107,4 +107,4 @@ def markov(cache: TokenCache, **changes: object) -> MarkovConfig:
 
 def reader_threads() -> list[threading.Thread]:
     """List the prefetch threads that are still running."""
-    return [thread for thread in threading.enumerate() if thread.name == "block-prefetch"]
+    return [thread for thread in threading.enumerate() if thread.name == "sequence-prefetch"]

@@ -37,18 +37,18 @@ def test_read_crosses_shard_boundaries(cache: TokenCache, start: int, count: int
     assert np.array_equal(out, whole[start : start + count])
 
 
-def test_blocks_are_shifted_by_one_token_and_share_their_look_ahead(cache: TokenCache) -> None:
+def test_sequences_are_shifted_by_one_token_and_share_their_look_ahead(cache: TokenCache) -> None:
     whole, length = small_tokens(TRAIN_TOKENS, seed=1), 4
-    assert cache.train.num_blocks(length) == 32
-    for block in range(32):
-        tokens = cache.train.read(block * length, length + 1)
-        assert np.array_equal(tokens[1:], whole[block * length + 1 : (block + 1) * length + 1])
+    assert cache.train.num_sequences(length) == 32
+    for sequence in range(32):
+        tokens = cache.train.read(sequence * length, length + 1)
+        assert np.array_equal(tokens[1:], whole[sequence * length + 1 : (sequence + 1) * length + 1])
 
 
-@pytest.mark.parametrize(("tokens", "blocks"), [(1, 0), (4, 0), (5, 1), (8, 1), (9, 2)])
-def test_the_number_of_full_blocks_counts_the_look_ahead_token(tmp_path: Path, tokens: int, blocks: int) -> None:
+@pytest.mark.parametrize(("tokens", "sequences"), [(1, 0), (4, 0), (5, 1), (8, 1), (9, 2)])
+def test_the_number_of_full_sequences_counts_the_look_ahead_token(tmp_path: Path, tokens: int, sequences: int) -> None:
     cache = write_cache(tmp_path / "c", train=small_tokens(tokens))
-    assert cache.train.num_blocks(4) == blocks
+    assert cache.train.num_sequences(4) == sequences
 
 
 def test_short_reads_are_completed(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,10 +98,10 @@ def test_hub_tokenizer_is_compared_by_commit_or_fingerprint(
 
 
 def stream_capacity(data: C4FilesConfig | MarkovConfig, cache: TokenCache) -> int:
-    """Count the blocks that the loader can deliver."""
+    """Count the sequences that the loader can deliver."""
     import torch
 
-    stream = build_stream(data, cache, context_length=T, seed=1, total_blocks=1, device=torch.device("cpu"))
+    stream = build_stream(data, cache, context_length=T, seed=1, total_sequences=1, device=torch.device("cpu"))
     try:
         return stream.capacity
     finally:
@@ -112,8 +112,8 @@ def stream_capacity(data: C4FilesConfig | MarkovConfig, cache: TokenCache) -> in
 def test_capacity_matches_the_loader(data: C4FilesConfig, train_tokens: int | None) -> None:
     cache = run(data, train_tokens=train_tokens)
     capacity = stream_capacity(data, cache)
-    assert find_capacity_error(cache, data, needed_blocks=capacity, context_length=T) is None
-    assert find_capacity_error(cache, data, needed_blocks=capacity + 1, context_length=T) is not None
+    assert find_capacity_error(cache, data, needed_sequences=capacity, context_length=T) is None
+    assert find_capacity_error(cache, data, needed_sequences=capacity + 1, context_length=T) is not None
 
 
 def format_command(changes: Mapping[str, Any]) -> str:
@@ -124,7 +124,7 @@ def format_command(changes: Mapping[str, Any]) -> str:
 def test_suggested_command_prepares_enough_tokens(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
     needed = 180
-    error = find_capacity_error(cache, data, needed_blocks=needed, context_length=T, command=format_command)
+    error = find_capacity_error(cache, data, needed_sequences=needed, context_length=T, command=format_command)
     assert error is not None
     match = re.search(
         r"`llama-c4 prepare model=tiny data.train_tokens=(\d+)`, or set (\S+ )*training.total_tokens=(\d+)", error
@@ -132,34 +132,34 @@ def test_suggested_command_prepares_enough_tokens(data: C4FilesConfig) -> None:
     assert match is not None
     assert int(match[3]) == stream_capacity(data, cache) * T
     larger = run(data, train_tokens=int(match[1]))
-    assert find_capacity_error(larger, data, needed_blocks=needed, context_length=T) is None
+    assert find_capacity_error(larger, data, needed_sequences=needed, context_length=T) is None
 
 
 def test_suggested_budget_is_divisible_among_workers(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
-    blocks = stream_capacity(data, cache)
-    workers = blocks // 2 + 1
-    error = find_capacity_error(cache, data, needed_blocks=180, context_length=T, num_workers=workers)
+    sequences = stream_capacity(data, cache)
+    workers = sequences // 2 + 1
+    error = find_capacity_error(cache, data, needed_sequences=180, context_length=T, num_workers=workers)
     assert error is not None and error.endswith(f" training.total_tokens={workers * T}")
-    assert blocks % workers
+    assert sequences % workers
 
 
 def test_zero_budget_is_never_suggested(data: C4FilesConfig) -> None:
-    error = find_capacity_error(run(data, train_tokens=900), data, needed_blocks=1, context_length=T)
+    error = find_capacity_error(run(data, train_tokens=900), data, needed_sequences=1, context_length=T)
     assert error is not None and re.search(r"training tokens \w+ 0\b.*`llama-c4 prepare", error) and "set " not in error
 
 
 def test_hub_cache_is_extended_without_extra_overrides(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
     hub = as_hub(data, train_tokens=None)
-    error = find_capacity_error(cache, hub, needed_blocks=180, context_length=T, command=format_command)
+    error = find_capacity_error(cache, hub, needed_sequences=180, context_length=T, command=format_command)
     assert error is not None
     assert "`llama-c4 prepare model=tiny`, or set" in error
 
 
 def test_exhausted_corpus_error_suggests_a_budget_that_fits(data: C4FilesConfig) -> None:
     cache = run(data)
-    error = find_capacity_error(cache, data, needed_blocks=10_000, context_length=T)
+    error = find_capacity_error(cache, data, needed_sequences=10_000, context_length=T)
     assert error is not None
     assert f" {cache.train.num_tokens} training tokens" in error
     assert "corpus is exhausted" in error
@@ -170,11 +170,11 @@ def test_exhausted_corpus_error_suggests_a_budget_that_fits(data: C4FilesConfig)
 def test_larger_synthetic_corpus_needs_another_folder(tmp_path: Path) -> None:
     data = markov(tmp_path)
     cache = prepare(data, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
-    error = find_capacity_error(cache, data, needed_blocks=500, context_length=T)
+    error = find_capacity_error(cache, data, needed_sequences=500, context_length=T)
     assert error is not None
     match = re.search(r"`llama-c4 prepare … data.train_tokens=(\d+) data.cache_dir=(\S+)`", error)
     assert match is not None
     assert match[2] != data.cache_dir
     larger = replace(data, train_tokens=int(match[1]), cache_dir=match[2])
     larger_cache = prepare(larger, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
-    assert find_capacity_error(larger_cache, larger, needed_blocks=500, context_length=T) is None
+    assert find_capacity_error(larger_cache, larger, needed_sequences=500, context_length=T) is None

@@ -20,7 +20,7 @@ from llama_c4.data.fixed_set_files import (
     open_fixed_set,
     write_fixed_set,
 )
-from llama_c4.data.loading.indexed_blocks import InMemoryBlocks, read_blocks
+from llama_c4.data.loading.indexed_sequences import InMemorySequences, read_sequences
 from llama_c4.model.ops.attention import find_document_starts, find_segment_starts
 from tests.data.small_cache import small_tokens, write_cache
 
@@ -33,7 +33,7 @@ def cache(tmp_path: Path) -> TokenCache:
     return write_cache(tmp_path / "cache")
 
 
-def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path: Path) -> None:
+def test_the_rows_are_the_first_sequences_of_the_cache(cache: TokenCache, tmp_path: Path) -> None:
     write_fixed_set(tmp_path / "set", cache, RULE)
     fixed_set = open_fixed_set(tmp_path / "set", verify=True)
     assert (
@@ -41,11 +41,11 @@ def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path:
         and fixed_set.tokens.dtype == np.uint16
         and fixed_set.segment_ends.dtype == np.int32
     )
-    actual = InMemoryBlocks.from_rows(fixed_set.blocks(8)).gather(np.arange(15), device=CPU)
-    expected = read_blocks(cache.train, range(15), context_length=8, device=CPU)
+    actual = InMemorySequences.from_rows(fixed_set.blocks(8)).gather(np.arange(15), device=CPU)
+    expected = read_sequences(cache.train, range(15), context_length=8, device=CPU)
     assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
-    halves = InMemoryBlocks.from_rows(fixed_set.blocks(4)).gather(np.arange(30), device=CPU)
-    assert torch.equal(halves.targets, read_blocks(cache.train, range(30), context_length=4, device=CPU).targets)
+    halves = InMemorySequences.from_rows(fixed_set.blocks(4)).gather(np.arange(30), device=CPU)
+    assert torch.equal(halves.targets, read_sequences(cache.train, range(30), context_length=4, device=CPU).targets)
     with pytest.raises(DataError, match=r" 8 targets.*sequences.* 3"):
         fixed_set.blocks(3)
 

@@ -12,7 +12,7 @@ import torch
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.data.loading.loader import build_stream
 from llama_c4.data.preparation.prepare import prepare
 from tests.data.small_corpus import EOS, VOCAB_SIZE, byte_level_json, configuration, run, text, write_rows
@@ -32,8 +32,8 @@ def test_both_splits_have_one_truncated_document_per_row(tmp_path: Path) -> None
     cache, library = run(data), tokenizers.Tokenizer.from_str(byte_level_json().decode())
     rows = [[*library.encode(document).ids[:8], library.token_to_id(EOS)] for document in TEXTS]
     assert {len(row) for row in rows} == set(range(2, 10))
-    stream = build_stream(data, cache, context_length=8, seed=None, total_blocks=12, device=CPU)
-    for batch in (stream.batch(0, 12), read_blocks(cache.validation, range(12), context_length=8, device=CPU)):
+    stream = build_stream(data, cache, context_length=8, seed=None, total_sequences=12, device=CPU)
+    for batch in (stream.batch(0, 12), read_sequences(cache.validation, range(12), context_length=8, device=CPU)):
         assert batch.tokens.tolist() == [row[:-1] + [0] * (9 - len(row)) for row in rows]
         assert batch.targets.tolist() == [row[1:] + [-100] * (9 - len(row)) for row in rows]
         assert batch.num_targets == cache.train.num_targets == cache.validation.num_targets == 68

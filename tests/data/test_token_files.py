@@ -14,9 +14,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import count_usable_blocks
+from llama_c4.data.cache_match import count_usable_sequences
 from llama_c4.data.fixed_set_files import open_fixed_set
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.data.loading.loader import build_stream
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.token_files import write_token_file
@@ -65,7 +65,7 @@ def test_files_are_packed_one_by_one_in_the_order_of_their_names(folder: Path) -
     files = [read_tokens(folder / f"fineweb_train_00000{i}.bin") for i in (1, 2)]
     rows = [pack(tokens, begin=BEGIN, longest=6, row_tokens=LENGTH + 1)[0] for tokens in files]
     assert read_rows(cache) == np.concatenate(rows).tolist() and cache.train.complete
-    batch = read_blocks(cache.train, [3, 4, 5, 0, 9], context_length=LENGTH, device=torch.device("cpu"))
+    batch = read_sequences(cache.train, [3, 4, 5, 0, 9], context_length=LENGTH, device=torch.device("cpu"))
     assert torch.cat([batch.tokens, batch.targets[:, -1:]], dim=1).tolist() == [
         read_rows(cache)[i] for i in (3, 4, 5, 0, 9)
     ]
@@ -80,8 +80,8 @@ def test_extended_cache_keeps_its_rows_and_each_is_read_once(folder: Path) -> No
     rows = read_rows(cache)
     assert 20 <= len(prefix) < len(rows) and rows[: len(prefix)] == prefix and short.identity in cache.ancestors
     data = build_config(folder).data
-    count = count_usable_blocks(cache, data, LENGTH)
-    stream = build_stream(data, cache, context_length=LENGTH, seed=1, total_blocks=count, device=torch.device("cpu"))
+    count = count_usable_sequences(cache, data, LENGTH)
+    stream = build_stream(data, cache, context_length=LENGTH, seed=1, total_sequences=count, device=torch.device("cpu"))
     batch = stream.batch(0, count)
     stream.close()
     shuffled = torch.cat([batch.tokens, batch.targets[:, -1:]], dim=1).tolist()
@@ -90,7 +90,7 @@ def test_extended_cache_keeps_its_rows_and_each_is_read_once(folder: Path) -> No
         cache,
         context_length=LENGTH,
         seed=1,
-        total_blocks=count,
+        total_sequences=count,
         device=torch.device("cpu"),
     )
     assert in_order.batch(7, 40).tokens.tolist() == [row[:-1] for row in rows[7:47]]
@@ -102,13 +102,13 @@ def test_unpacked_stream_supports_any_context_length(folder: Path) -> None:
     cache = prepare_cache(folder, "data.longest_document=null", "data.train_tokens=2000")
     files = np.concatenate([read_tokens(folder / f"fineweb_train_00000{i}.bin") for i in (1, 2)])
     assert cache.train.read(0, 2000).tolist() == files[:2000].tolist()
-    assert cache.train.num_blocks(7) == 1999 // 7
+    assert cache.train.num_sequences(7) == 1999 // 7
 
 
 def test_changed_row_settings_or_files_are_rejected(folder: Path) -> None:
     cache = prepare_cache(folder)
     with pytest.raises(DataError, match=r"10 targets.*model.context_length=10"):
-        cache.train.num_blocks(5)
+        cache.train.num_sequences(5)
     with pytest.raises(DataError, match=r"rows.context_length: 10 .*cache.* 20 "):
         prepare_cache(folder, "model.context_length=20")
     with pytest.raises(DataError, match=r"rows.longest_document: 6 .*cache.* 7 "):

@@ -23,7 +23,7 @@ def run_reference_loop(optim: Any) -> tuple[list[float], dict[str, Tensor]]:
     params = dict(model.named_parameters())
     m, v = ({name: torch.zeros_like(p) for name, p in params.items()} for _ in range(2))
     for update in PLAN.remaining(Progress()):
-        batch = TinyStream().batch(update.first_block, update.num_blocks)
+        batch = TinyStream().batch(update.first_sequence, update.num_sequences)
         logits = model(batch.tokens).flatten(0, 1)
         loss = (logits.logsumexp(-1) - logits.gather(1, batch.targets.flatten()[:, None])[:, 0]).mean()
         gradients = dict(zip(params, torch.autograd.grad(loss, list(params.values())), strict=True))

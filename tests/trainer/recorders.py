@@ -26,7 +26,7 @@ class Recorder:
         self.requested = False
 
     def batch(self, first: int, count: int) -> Batch:
-        self._happened(f"blocks {first}+{count}")
+        self._happened(f"sequences {first}+{count}")
         return self._stream.batch(first, count)
 
     def _happened(self, event: str) -> None:

@@ -32,8 +32,8 @@ def _fresh_compiler() -> Iterator[None]:
 def train(engine: SyncEngine, updates: range) -> None:
     stream = TinyStream()
     for update in map(PLAN.update, updates):
-        for first in range(update.first_block, update.end_block, 2):
-            engine.accumulate(stream.batch(first, min(2, update.end_block - first)), update)
+        for first in range(update.first_sequence, update.end_sequence, 2):
+            engine.accumulate(stream.batch(first, min(2, update.end_sequence - first)), update)
         engine.apply(0.01 / (1 + update.index), update)
 
 

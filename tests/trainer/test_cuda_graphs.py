@@ -103,7 +103,7 @@ def to_device(batch: Batch, device: str) -> Batch:
 
 def batches(engine: Any, update: Update) -> Iterator[Batch]:
     """Yield micro-batches: 3 + 1 blocks, one 4x larger batch for packed workers, or a constant fixed set."""
-    first, count = update.first_block, update.num_blocks
+    first, count = update.first_sequence, update.num_sequences
     if isinstance(engine, PackedEngine):
         yield packed_batch(4 * first, 4 * count, 8)
     elif isinstance(engine, FullBatchEngine):
@@ -133,7 +133,7 @@ def train(engine: Any, *, device: str = "cpu", reloaded_in: int | None = None, l
     return losses
 
 
-NUM_FULL_UPDATES = sum(update.num_blocks == 4 for update in PLAN.remaining(Progress()))
+NUM_FULL_UPDATES = sum(update.num_sequences == 4 for update in PLAN.remaining(Progress()))
 
 
 RUNS = {

@@ -202,7 +202,7 @@ def run(
     def save_after(batch: Batch, update: Update) -> Iterator[None]:
         yield
         position = replace(progress)
-        position.advance(min(MICRO_BATCH_SIZE * ranks.size, update.end_block - progress.sequences))
+        position.advance(min(MICRO_BATCH_SIZE * ranks.size, update.end_sequence - progress.sequences))
         engine.state_dict()  # a second call must not sum again
         outcome.checkpoints.append((copy.deepcopy(engine.state_dict()), position))
 

@@ -24,7 +24,7 @@ SCHEDULES: list[LrScheduleConfig] = [
     ConstantConfig(name="constant", warmup_steps=None, warmup_fraction=0.7),
 ]
 PROBES = (EpochProbe(),)
-PLAN = tiny_plan()  # 6 updates of 4, 4, 2 | 4, 4, 2 blocks
+PLAN = tiny_plan()  # 6 updates of 4, 4, 2 | 4, 4, 2 sequences
 
 
 def run(
@@ -55,34 +55,35 @@ def test_update_runs_micro_steps_then_logging_probes_and_checkpoint() -> None:
     recorder = Recorder(tiny_engine())
     assert run(recorder, Progress(), plan=tiny_plan(total_tokens=24, epoch_tokens=24))
     assert recorder.events == [
-        "blocks 0+2", "rescue?", "blocks 2+2", "rescue?", "update 1", "save? 1",
-        "blocks 4+2", "rescue?", "update 2", "begin evaluation", "end evaluation", "record 2", "save? 2", "final 2.0",
+        "sequences 0+2", "rescue?", "sequences 2+2", "rescue?", "update 1", "save? 1",
+        "sequences 4+2", "rescue?", "update 2", "begin evaluation", "end evaluation", "record 2", "save? 2",
+        "final 2.0",
     ]  # fmt: skip
 
 
 def test_last_micro_step_takes_the_remainder() -> None:
     recorder = Recorder(tiny_engine())
     run(recorder, Progress(), micro_batch_size=3, plan=tiny_plan(total_tokens=40))
-    requested = [event for event in recorder.events if event.startswith("blocks")]
-    assert requested == ["blocks 0+3", "blocks 3+1", "blocks 4+3", "blocks 7+1", "blocks 8+2"]
+    requested = [event for event in recorder.events if event.startswith("sequences")]
+    assert requested == ["sequences 0+3", "sequences 3+1", "sequences 4+3", "sequences 7+1", "sequences 8+2"]
 
 
 def test_learning_rate_is_taken_at_the_targets_consumed_after_the_update() -> None:
     recorder = Recorder(tiny_engine())
     run(recorder, Progress(), schedule=ConstantConfig(name="constant", warmup_steps=None, warmup_fraction=1.0))
-    assert recorder.lrs == pytest.approx([0.01 * blocks / 20 for blocks in (4, 8, 10, 14, 18, 20)], rel=1e-14)
+    assert recorder.lrs == pytest.approx([0.01 * sequences / 20 for sequences in (4, 8, 10, 14, 18, 20)], rel=1e-14)
 
 
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw(window=3), adamw(grad_clip=None)])
-@pytest.mark.parametrize("first_block", range(0, 20, 2))
-def test_resume_after_any_micro_step_is_bitwise_exact(first_block: int, optim: Any) -> None:
+@pytest.mark.parametrize("first_sequence", range(0, 20, 2))
+def test_resume_after_any_micro_step_is_bitwise_exact(first_sequence: int, optim: Any) -> None:
     uninterrupted = Recorder(tiny_engine(optim=optim))
     assert run(uninterrupted, Progress())
 
-    first = Recorder(tiny_engine(optim=optim), stop_at=lambda event: event == f"blocks {first_block}+2")
+    first = Recorder(tiny_engine(optim=optim), stop_at=lambda event: event == f"sequences {first_sequence}+2")
     assert not run(first, Progress())
     position, state = first.saved[-1]
-    assert position.sequences == first_block + 2 and position.micro_step > 0
+    assert position.sequences == first_sequence + 2 and position.micro_step > 0
     second = Recorder(tiny_engine(model=TinyModel(seed=9), optim=optim))
     second.engine.load_state_dict(state)
     assert run(second, position)
@@ -93,7 +94,10 @@ def test_resume_after_any_micro_step_is_bitwise_exact(first_block: int, optim: A
 
 
 def test_resume_without_accumulated_gradient_differs() -> None:
-    uninterrupted, first = Recorder(tiny_engine()), Recorder(tiny_engine(), stop_at=lambda event: event == "blocks 4+2")
+    uninterrupted, first = (
+        Recorder(tiny_engine()),
+        Recorder(tiny_engine(), stop_at=lambda event: event == "sequences 4+2"),
+    )
     run(uninterrupted, Progress())
     run(first, Progress())
     position, state = first.saved[-1]
@@ -146,14 +150,14 @@ def test_interrupted_probes_rerun_first_on_resume() -> None:
     second.engine.load_state_dict(state)
     assert run(second, position, probes=[EpochProbe(), InterruptibleProbe(second)])
     assert second.events[:6] == [
-        "begin evaluation", "end evaluation", "record 3", "record 3", "save? 3", "blocks 10+2",
+        "begin evaluation", "end evaluation", "record 3", "record 3", "save? 3", "sequences 10+2",
     ]  # fmt: skip
 
 
 def test_stop_after_last_micro_step_defers_the_optimizer_step() -> None:
-    recorder = Recorder(tiny_engine(), stop_at=lambda event: event == "blocks 2+2")
+    recorder = Recorder(tiny_engine(), stop_at=lambda event: event == "sequences 2+2")
     assert not run(recorder, Progress())
-    assert recorder.events == ["blocks 0+2", "rescue?", "blocks 2+2", "rescue 0.2"]
+    assert recorder.events == ["sequences 0+2", "rescue?", "sequences 2+2", "rescue 0.2"]
 
 
 def test_resume_with_a_different_micro_batch_size() -> None:

@@ -46,7 +46,7 @@ def run(engine: SyncEngine, *, updates: int = 4) -> list[dict[str, Tensor]]:
     history = []
     for index in range(updates):
         update = PLAN.update(index)
-        engine.accumulate(TinyStream().batch(update.first_block, update.num_blocks), update)
+        engine.accumulate(TinyStream().batch(update.first_sequence, update.num_sequences), update)
         engine.apply(0.01, update)
         history.append(weights(engine.evaluation_model()))
     return history
@@ -61,7 +61,7 @@ def test_observer_sees_unclipped_mean_gradient_and_weights_around_the_step() -> 
     assert bitwise_equal(observer.before[3], history[2]) and bitwise_equal(observer.after[3], history[3])
     model = engine.evaluation_model()
     model.load_state_dict(history[2])
-    batch = TinyStream().batch(PLAN.update(3).first_block, PLAN.update(3).num_blocks)
+    batch = TinyStream().batch(PLAN.update(3).first_sequence, PLAN.update(3).num_sequences)
     loss = model.loss_sum(batch.tokens, batch.targets) / batch.num_targets  # type: ignore[operator]
     assert abs(observer.losses[3] - loss.item()) < 1e-13
     for actual, exact in zip(observer.gradients[3], torch.autograd.grad(loss, list(model.parameters())), strict=True):

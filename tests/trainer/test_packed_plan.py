@@ -21,7 +21,7 @@ def test_packed_20m_run_has_the_published_counts(topology: str) -> None:
     assert plan.num_epochs == 40
     lengths = {after - before for before, after in zip((0, *plan.boundaries), plan.boundaries, strict=False)}
     assert lengths == {9_968, 9_752}  # 10,207,232 targets each, and a shorter last one
-    assert plan.total_blocks - plan.boundaries[-2] == 9_752
+    assert plan.total_sequences - plan.boundaries[-2] == 9_752
 
 
 def test_adaptive_consensus_preset_has_four_times_the_updates_and_the_same_targets() -> None:
@@ -37,10 +37,10 @@ def test_every_update_of_every_preset_divides_among_the_workers(model: str, topo
     plan, workers = build_run_plan(config), config.topology.num_workers  # type: ignore[union-attr]
     # Only the last update of an epoch can be shorter than the first update.
     lengths = (end - start for start, end in pairwise((0, *plan.boundaries)))
-    ends = [plan.update(number - 1) for number in accumulate(-(-length // plan.batch_blocks) for length in lengths)]
+    ends = [plan.update(number - 1) for number in accumulate(-(-length // plan.batch_sequences) for length in lengths)]
     assert all(update.ends_epoch for update in ends)
     assert len(ends) == plan.num_epochs and ends[-1].number == plan.num_updates
-    assert all(update.num_blocks % workers == 0 for update in [plan.update(0), *ends])
+    assert all(update.num_sequences % workers == 0 for update in [plan.update(0), *ends])
     assert plan.update(0).targets == config.training.batch_tokens
 
 

@@ -34,8 +34,8 @@ def one_update(
 ) -> StepOutcome:
     """Run one update of the plan in micro-batches of `split` blocks."""
     update, stream = PLAN.update(index), TinyStream(ignored=ignored)
-    for first in range(update.first_block, update.end_block, split):
-        engine.accumulate(stream.batch(first, min(split, update.end_block - first)), update)
+    for first in range(update.first_sequence, update.end_sequence, split):
+        engine.accumulate(stream.batch(first, min(split, update.end_sequence - first)), update)
     return engine.apply(lr, update)
 
 
@@ -108,7 +108,7 @@ def test_each_gradient_in_an_accumulation_window_is_clipped_separately() -> None
     expected, unclipped_mean = torch.zeros(8, 8, dtype=torch.float64), torch.zeros(8, 8, dtype=torch.float64)
     for index in range(n):
         update = PLAN.update(index)
-        _, gradient = exact_gradient(model, TinyStream().batch(update.first_block, update.num_blocks))
+        _, gradient = exact_gradient(model, TinyStream().batch(update.first_sequence, update.num_sequences))
         norm = math.sqrt(sum(float(g.square().sum()) for g in gradient.values()))
         expected += gradient["layer"] * min(1, clip / (norm + 1e-6)) / (n + 1)
         unclipped_mean += gradient["layer"] / (n + 1)

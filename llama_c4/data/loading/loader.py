@@ -1,6 +1,6 @@
 """Define the interface of the training stream, and open the configured loader.
 
-The stream yields sequences, which the code calls `blocks`. There are no DataLoader worker processes. Copying a batch
+The stream yields sequences. There are no DataLoader worker processes. Copying a batch
 through shared memory would cost more than assembling it: indexing into shards that are already in memory delivers
 hundreds of millions of tokens per second, far more than these models consume.
 
@@ -10,11 +10,11 @@ stream.
 
 Loader v2, the default: read groups of shards in file order, and prefetch the next group in the background.
 
-The sequences (`blocks` in the code) are shuffled within each group.
+The sequences are shuffled within each group.
 
 Loader v1, the shuffling scheme of the sweeps published at github.com/WangZesen/tiny-llm.
 
-The loader takes as many sequences (`blocks` in the code) from the start of the cache as the run needs, and cuts this
+The loader takes as many sequences from the start of the cache as the run needs, and cuts this
 prefix into ranges. It shuffles the ranges, and then the sequences within each range. The order depends on the token
 budget, so a run that uses this loader cannot be extended. Loader v2 is the default.
 """
@@ -32,12 +32,12 @@ from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.fixed_set import FixedSetStream
-from llama_c4.data.loading.block_stream import Identity, ShuffledStream
 from llama_c4.data.loading.shuffle_order import GroupOrder, RangeOrder, build_multi_pass_order
+from llama_c4.data.loading.shuffled_stream import Identity, ShuffledStream
 
 
-class BlockStream(Protocol):
-    """The ordered training blocks: a pure function of cache, seed and position, with no state except buffers."""
+class SequenceStream(Protocol):
+    """The ordered training sequences: a pure function of cache, seed and position, with no state except buffers."""
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences at positions [first, first + count). Any order works, but reading in order is fastest.
@@ -53,8 +53,8 @@ class BlockStream(Protocol):
     def check_state(self, state: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a setting differs from the saved state. The message shows both values."""
 
-    def digest(self, num_blocks: int) -> str:
-        """Hash the content and order of the first `num_blocks` sequences; see the `digest` module."""
+    def digest(self, num_sequences: int) -> str:
+        """Hash the content and order of the first `num_sequences` sequences; see the `digest` module."""
 
     def close(self) -> None:
         """Stop the background thread and free the buffers. Idempotent."""
@@ -63,7 +63,7 @@ class BlockStream(Protocol):
 class StreamWrapper:
     """Base class for streams that divide an inner stream among ranks or workers. The inner stream holds the state."""
 
-    def __init__(self, stream: BlockStream) -> None:
+    def __init__(self, stream: SequenceStream) -> None:
         self.stream = stream
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
@@ -72,8 +72,8 @@ class StreamWrapper:
     def check_state(self, state: Mapping[str, Any]) -> None:
         self.stream.check_state(state)
 
-    def digest(self, num_blocks: int) -> str:
-        return self.stream.digest(num_blocks)
+    def digest(self, num_sequences: int) -> str:
+        return self.stream.digest(num_sequences)
 
     def close(self) -> None:
         self.stream.close()
@@ -85,11 +85,11 @@ def build_stream(
     *,
     context_length: int,
     seed: int | None,
-    total_blocks: int,
+    total_sequences: int,
     device: torch.device,
     num_workers: int = 1,
     is_full_batch: bool = False,
-) -> BlockStream:
+) -> SequenceStream:
     """Open the training stream: a fixed subset if `data.fixed_tokens` is set, otherwise the loader in `data.loader`.
 
     Args:
@@ -97,7 +97,7 @@ def build_stream(
         cache: The prepared cache.
         context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
-        total_blocks: Number of sequences that training will read.
+        total_sequences: Number of sequences that training will read.
         device: Device of the batches.
         num_workers: Number of model replicas that share the sequences.
         is_full_batch: Whether every optimizer step uses the entire fixed subset, which is then read in file order.
@@ -105,7 +105,7 @@ def build_stream(
         DataError: The cache has too few sequences. The message shows how to prepare enough.
     """
     error = find_capacity_error(
-        cache, data, needed_blocks=total_blocks, context_length=context_length, num_workers=num_workers
+        cache, data, needed_sequences=total_sequences, context_length=context_length, num_workers=num_workers
     )
     if error is not None:
         raise DataError(error)
@@ -113,7 +113,7 @@ def build_stream(
     if data.fixed_tokens is not None:
         return FixedSetStream(
             cache,
-            num_blocks=data.fixed_tokens // context_length,
+            num_sequences=data.fixed_tokens // context_length,
             context_length=context_length,
             seed=None if is_full_batch else seed,
             device=device,
@@ -125,7 +125,7 @@ def build_stream(
             context_length=context_length,
             buffer_size_mib=data.buffer_size_mib,
             seed=seed,
-            total_blocks=total_blocks,
+            total_sequences=total_sequences,
             device=device,
             prefetch=data.prefetch,
             passes=data.passes,
@@ -136,7 +136,7 @@ def build_stream(
         context_length=context_length,
         group_size=data.shuffle_group_size,
         seed=seed,
-        total_blocks=total_blocks,
+        total_sequences=total_sequences,
         device=device,
         prefetch=data.prefetch,
         passes=data.passes,
@@ -152,7 +152,7 @@ def open_group_stream(
     context_length: int,
     group_size: int,
     seed: int | None,
-    total_blocks: int,
+    total_sequences: int,
     device: torch.device,
     prefetch: bool,
     passes: int = 1,
@@ -164,7 +164,7 @@ def open_group_stream(
         context_length: T, tokens per sequence.
         group_size: Number of consecutive shards that are shuffled together.
         seed: Shuffle seed; None keeps file order.
-        total_blocks: Number of sequences that training will read. Limits prefetching, but does not change the order.
+        total_sequences: Number of sequences that training will read. Limits prefetching, but does not change the order.
         device: Device of the batches.
         prefetch: Read the next group in a background thread. Does not change the order.
         passes: Maximum number of passes over the groups.
@@ -179,7 +179,7 @@ def open_group_stream(
             seed=seed,
             complete=split.complete,
             pass_index=pass_index,
-            stride=split.block_stride(context_length),
+            stride=split.sequence_stride(context_length),
         )
 
     order = build_multi_pass_order(build_order, passes)
@@ -196,7 +196,7 @@ def open_group_stream(
         context_length=context_length,
         device=device,
         prefetch=prefetch,
-        num_positions=min(total_blocks, order.capacity),
+        num_positions=min(total_sequences, order.capacity),
         identity=identity,
     )
 
@@ -210,7 +210,7 @@ def open_range_stream(
     context_length: int,
     buffer_size_mib: int,
     seed: int | None,
-    total_blocks: int,
+    total_sequences: int,
     device: torch.device,
     prefetch: bool,
     passes: int = 1,
@@ -222,12 +222,12 @@ def open_range_stream(
         context_length: T, tokens per sequence.
         buffer_size_mib: Size of a range in MiB.
         seed: Shuffle seed; None keeps file order.
-        total_blocks: Number of sequences that training will read.
+        total_sequences: Number of sequences that training will read.
         device: Device of the batches.
         prefetch: Read the next range in a background thread. Does not change the order.
         passes: Maximum number of passes over the prefix.
     """
-    prefix_sequences = min(total_blocks, cache.train.num_blocks(context_length))
+    prefix_sequences = min(total_sequences, cache.train.num_sequences(context_length))
 
     def build_order(pass_index: int) -> RangeOrder:
         return RangeOrder(
@@ -244,7 +244,7 @@ def open_range_stream(
         "cache_identity": cache.identity,
         "context_length": context_length,
         "buffer_size_mib": buffer_size_mib,
-        "total_blocks": total_blocks,
+        "total_blocks": total_sequences,
         "seed": seed,
     }
     return ShuffledStream(
@@ -253,6 +253,6 @@ def open_range_stream(
         context_length=context_length,
         device=device,
         prefetch=prefetch,
-        num_positions=total_blocks,
+        num_positions=total_sequences,
         identity=identity,
     )

@@ -21,14 +21,14 @@ import torch
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import IGNORE_INDEX, Batch, split_among_workers
-from llama_c4.data.loading.loader import BlockStream, StreamWrapper
+from llama_c4.data.loading.loader import SequenceStream, StreamWrapper
 
 
 @final
 class SplitStream(StreamWrapper):
-    """A `BlockStream` that assigns the sequences of one stream to the workers round-robin."""
+    """A `SequenceStream` that assigns the sequences of one stream to the workers round-robin."""
 
-    def __init__(self, stream: BlockStream, num_workers: int, workers: range | None = None) -> None:
+    def __init__(self, stream: SequenceStream, num_workers: int, workers: range | None = None) -> None:
         """Split the stream among `num_workers`, and return the sequences of `workers` (default: all)."""
         super().__init__(stream)
         self._num_workers, self._rows = num_workers, _to_slice(workers)
@@ -47,9 +47,9 @@ class SplitStream(StreamWrapper):
 
 @final
 class SharedStream(StreamWrapper):
-    """A `BlockStream` that gives every worker the same sequences."""
+    """A `SequenceStream` that gives every worker the same sequences."""
 
-    def __init__(self, stream: BlockStream, num_workers: int) -> None:
+    def __init__(self, stream: SequenceStream, num_workers: int) -> None:
         super().__init__(stream)
         self._num_workers = num_workers
 
@@ -62,9 +62,9 @@ class SharedStream(StreamWrapper):
 
 @final
 class SeparateStreams:
-    """A `BlockStream` with one stream per worker. A stream that several workers share is read only once."""
+    """A `SequenceStream` with one stream per worker. A stream that several workers share is read only once."""
 
-    def __init__(self, streams: Sequence[BlockStream], workers: range | None = None) -> None:
+    def __init__(self, streams: Sequence[SequenceStream], workers: range | None = None) -> None:
         """Read only the streams of `workers` (default: all). The state and digest cover all streams."""
         self._streams = list(streams)
         self._read_streams = self._streams[_to_slice(workers)]
@@ -92,15 +92,15 @@ class SeparateStreams:
         for stream, stream_state in zip(self._streams, saved, strict=True):
             stream.check_state(stream_state)
 
-    def digest(self, num_blocks: int) -> str:
+    def digest(self, num_sequences: int) -> str:
         """Join the distinct digests of the workers' streams."""
-        return " ".join(dict.fromkeys(stream.digest(num_blocks) for stream in self._list_distinct_streams()))
+        return " ".join(dict.fromkeys(stream.digest(num_sequences) for stream in self._list_distinct_streams()))
 
     def close(self) -> None:
         for stream in self._list_distinct_streams():
             stream.close()
 
-    def _list_distinct_streams(self) -> list[BlockStream]:
+    def _list_distinct_streams(self) -> list[SequenceStream]:
         return list({id(stream): stream for stream in self._streams}.values())
 
 
@@ -123,7 +123,7 @@ class RankStream(StreamWrapper):
         context_length: T, tokens per sequence.
     """
 
-    def __init__(self, stream: BlockStream, *, rank: int, micro_batch_size: int, context_length: int) -> None:
+    def __init__(self, stream: SequenceStream, *, rank: int, micro_batch_size: int, context_length: int) -> None:
         super().__init__(stream)
         self._rank, self._micro_batch_size = rank, micro_batch_size
         empty = torch.empty((0, context_length), dtype=torch.int64)

@@ -1,6 +1,6 @@
 """Map positions in the training stream to sequences, as pure functions of sizes and a seed. Does not import torch.
 
-In the code, a sequence is called a `block`. For context length T, sequence i is the T + 1 tokens [iS, iS + T]. In a
+For context length T, sequence i is the T + 1 tokens [iS, iS + T]. In a
 continuous token stream the stride S is T, so adjacent sequences share one token and n tokens contain floor((n - 1) / T)
 sequences. With sequence packing, S = T + 1 and no token is shared.
 
@@ -28,33 +28,33 @@ MIB = 1 << 20
 
 
 def count_required_group_tokens(
-    total_blocks: int, *, shard_tokens: int, group_size: int, context_length: int, stride: int | None = None
+    total_sequences: int, *, shard_tokens: int, group_size: int, context_length: int, stride: int | None = None
 ) -> int:
     """Compute the tokens that loader v2 needs: full shard groups, plus the rest of their last sequence."""
     stride = stride or context_length
     group_tokens = group_size * shard_tokens
-    num_groups = (total_blocks - 1) * stride // group_tokens + 1  # the last sequence starts in the last group
+    num_groups = (total_sequences - 1) * stride // group_tokens + 1  # the last sequence starts in the last group
     num_sequences = -(-num_groups * group_tokens // stride)
     return (num_sequences - 1) * stride + context_length + 1
 
 
-def count_required_tokens(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
-    """Compute the training tokens that a cache needs for the configured loader to deliver `total_blocks`.
+def count_required_tokens(data: DataConfig, *, total_sequences: int, context_length: int) -> int:
+    """Compute the training tokens that a cache needs for the configured loader to deliver `total_sequences`.
 
     A run on a fixed subset (`data.fixed_tokens`) needs only the sequences of that subset. Loader v1 needs exactly
-    `total_blocks` sequences. Loader v2 needs full shard groups plus the rest of the last sequence, although it also
+    `total_sequences` sequences. Loader v2 needs full shard groups plus the rest of the last sequence, although it also
     uses a partial last group if the source is exhausted. A multi-pass run needs only the tokens of one pass.
     """
     stride = context_length + (uses_sequence_packing(data) or getattr(data, "padded_rows", False))
     if data.fixed_tokens is not None:
-        total_blocks = data.fixed_tokens // context_length
+        total_sequences = data.fixed_tokens // context_length
     else:
-        total_blocks = -(-total_blocks // data.passes)
+        total_sequences = -(-total_sequences // data.passes)
     if data.fixed_tokens is not None or data.loader == "v1":
-        return (total_blocks - 1) * stride + context_length + 1
+        return (total_sequences - 1) * stride + context_length + 1
     assert data.shuffle_group_size is not None
     return count_required_group_tokens(
-        total_blocks,
+        total_sequences,
         shard_tokens=data.shard_tokens,
         group_size=data.shuffle_group_size,
         context_length=context_length,
@@ -86,19 +86,19 @@ class Span:
 
     Attributes:
         index: Index of the group (v2) or range (v1) in file order.
-        first_block: Index of the first sequence in file order.
-        num_blocks: Number of sequences.
+        first_sequence: Index of the first sequence in file order.
+        num_sequences: Number of sequences.
         first_position: Position in the training stream at which the span starts.
     """
 
     index: int
-    first_block: int
-    num_blocks: int
+    first_sequence: int
+    num_sequences: int
     first_position: int
 
     @property
     def end_position(self) -> int:
-        return self.first_position + self.num_blocks
+        return self.first_position + self.num_sequences
 
 
 class GroupOrder:
@@ -157,19 +157,19 @@ class GroupOrder:
         """Number of sequences in all usable groups."""
         return self._ends[-1] if self._ends else 0
 
-    def truncate(self, num_blocks: int) -> GroupOrder | None:
-        """Restrict the order to the first `num_blocks` sequences; None if that is not a group boundary."""
-        if num_blocks not in self._ends:
+    def truncate(self, num_sequences: int) -> GroupOrder | None:
+        """Restrict the order to the first `num_sequences` sequences; None if that is not a group boundary."""
+        if num_sequences not in self._ends:
             return None
         truncated = copy(self)
-        truncated._ends = self._ends[: self._ends.index(num_blocks) + 1]
+        truncated._ends = self._ends[: self._ends.index(num_sequences) + 1]
         return truncated
 
     def span(self, span_index: int) -> Span:
         """Return a group by index. Groups are visited in file order."""
         first = self._ends[span_index - 1] if span_index else 0
         return Span(
-            index=span_index, first_block=first, num_blocks=self._ends[span_index] - first, first_position=first
+            index=span_index, first_sequence=first, num_sequences=self._ends[span_index] - first, first_position=first
         )
 
     def find_span(self, position: int) -> int:
@@ -177,8 +177,8 @@ class GroupOrder:
         return bisect_right(self._ends, position)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Return the shuffled sequence offsets within a group, int64 [num_blocks]."""
-        return _draw_permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
+        """Return the shuffled sequence offsets within a group, int64 [num_sequences]."""
+        return _draw_permutation(span.num_sequences, self.seed, 1, span.index, pass_index=self.pass_index)
 
 
 class RangeOrder:
@@ -186,10 +186,10 @@ class RangeOrder:
 
     A range has floor(buffer bytes / (2 T)) sequences, and the last range has the remainder. The ranges are permuted
     with SeedSequence([seed, 0]), and the sequences of range r (in file order) with SeedSequence([seed, 1, r]). The
-    order depends on `total_blocks`, and therefore on the token budget.
+    order depends on `total_sequences`, and therefore on the token budget.
 
     Args:
-        total_blocks: Number of sequences to use, counted from the start of the cache.
+        total_sequences: Number of sequences to use, counted from the start of the cache.
         buffer_size_mib: Size of a range in MiB, at two bytes per token even if the cache has uint32 tokens.
         context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
@@ -197,29 +197,29 @@ class RangeOrder:
     """
 
     def __init__(
-        self, total_blocks: int, *, buffer_size_mib: int, context_length: int, seed: int | None, pass_index: int = 0
+        self, total_sequences: int, *, buffer_size_mib: int, context_length: int, seed: int | None, pass_index: int = 0
     ) -> None:
         _check_positive(buffer_size_mib=buffer_size_mib, context_length=context_length)
         self.seed, self.pass_index = seed, pass_index
         self._sizes = {"buffer_size_mib": buffer_size_mib, "context_length": context_length}
-        self.capacity = total_blocks
-        self.range_blocks = max(buffer_size_mib * MIB // (BYTES_PER_TOKEN * context_length), 1)
-        self.num_spans = -(-total_blocks // self.range_blocks)
+        self.capacity = total_sequences
+        self.range_sequences = max(buffer_size_mib * MIB // (BYTES_PER_TOKEN * context_length), 1)
+        self.num_spans = -(-total_sequences // self.range_sequences)
         self._order = _draw_permutation(self.num_spans, seed, 0, pass_index=pass_index)
-        lengths = np.minimum(self.range_blocks, total_blocks - self._order * self.range_blocks)
+        lengths = np.minimum(self.range_sequences, total_sequences - self._order * self.range_sequences)
         self._ends = np.cumsum(lengths).tolist()
 
-    def truncate(self, num_blocks: int) -> RangeOrder:
-        """Return the order of a cache with only the first `num_blocks` sequences."""
-        return RangeOrder(num_blocks, **self._sizes, seed=self.seed, pass_index=self.pass_index)
+    def truncate(self, num_sequences: int) -> RangeOrder:
+        """Return the order of a cache with only the first `num_sequences` sequences."""
+        return RangeOrder(num_sequences, **self._sizes, seed=self.seed, pass_index=self.pass_index)
 
     def span(self, span_index: int) -> Span:
         """Return a range by its index in the shuffled order."""
         index, first = int(self._order[span_index]), self._ends[span_index - 1] if span_index else 0
         return Span(
             index=index,
-            first_block=index * self.range_blocks,
-            num_blocks=self._ends[span_index] - first,
+            first_sequence=index * self.range_sequences,
+            num_sequences=self._ends[span_index] - first,
             first_position=first,
         )
 
@@ -228,8 +228,8 @@ class RangeOrder:
         return bisect_right(self._ends, position)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Return the shuffled sequence offsets within a range, int64 [num_blocks]."""
-        return _draw_permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
+        """Return the shuffled sequence offsets within a range, int64 [num_sequences]."""
+        return _draw_permutation(span.num_sequences, self.seed, 1, span.index, pass_index=self.pass_index)
 
 
 class PassOrder:
@@ -244,14 +244,14 @@ class PassOrder:
         _check_positive(passes=passes)
         first_order = build_order(0)
         self._build_order, self._passes = lru_cache(maxsize=2)(build_order), passes
-        self.pass_blocks = first_order.capacity
+        self.pass_sequences = first_order.capacity
         self.capacity = passes * first_order.capacity
         self.num_spans = first_order.num_spans
         """Number of spans per pass."""
 
-    def truncate(self, pass_blocks: int) -> PassOrder | None:
-        """Restrict every pass to the first `pass_blocks` sequences; None if that is not a group boundary."""
-        truncated = [self._build_order(k).truncate(pass_blocks) for k in range(self._passes)]
+    def truncate(self, pass_sequences: int) -> PassOrder | None:
+        """Restrict every pass to the first `pass_sequences` sequences; None if that is not a group boundary."""
+        truncated = [self._build_order(k).truncate(pass_sequences) for k in range(self._passes)]
         orders = [order for order in truncated if order is not None]
         return PassOrder(orders.__getitem__, passes=self._passes) if orders else None
 
@@ -259,16 +259,16 @@ class PassOrder:
         """Return a span by its index, counted over all passes."""
         k, offset = divmod(span_index, self.num_spans)
         span = self._build_order(k).span(offset)
-        return replace(span, first_position=k * self.pass_blocks + span.first_position)
+        return replace(span, first_position=k * self.pass_sequences + span.first_position)
 
     def find_span(self, position: int) -> int:
         """Return the index, counted over all passes, of the span that contains a stream position."""
-        k, offset = divmod(position, self.pass_blocks)
+        k, offset = divmod(position, self.pass_sequences)
         return k * self.num_spans + self._build_order(k).find_span(offset)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Return the shuffled sequence offsets within a span, int64 [num_blocks]."""
-        return self._build_order(span.first_position // self.pass_blocks).rows(span)
+        """Return the shuffled sequence offsets within a span, int64 [num_sequences]."""
+        return self._build_order(span.first_position // self.pass_sequences).rows(span)
 
 
 def build_multi_pass_order(build_order: Callable[[int], GroupOrder | RangeOrder], passes: int) -> Order:

@@ -108,7 +108,7 @@ def prepare(
             record_cache_code(data)
         if not skip_saving_paths and not isinstance(data, MarkovConfig):
             _save_source_locations(path, data)
-    if cache.train.num_blocks(context_length) == 0 and not is_evaluation_only(data):
+    if cache.train.num_sequences(context_length) == 0 and not is_evaluation_only(data):
         raise DataError(
             f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one sequence of "
             f"model.context_length={context_length} targets. Use more text or a shorter context."

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
+from llama_c4.data.loading.indexed_sequences import InMemorySequences
 from llama_c4.dynamics.passes import LOCAL_PASSES, Passes, PassResult
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.device_and_precision import Runtime
@@ -25,7 +25,7 @@ from llama_c4.runtime.torch_modes import preserve_state
 
 def token_losses(
     model: LanguageModel,
-    blocks: InMemoryBlocks,
+    sequences: InMemorySequences,
     *,
     batch_size: int,
     runtime: Runtime,
@@ -39,7 +39,7 @@ def token_losses(
 
     Args:
         model: The model to evaluate.
-        blocks: The M sequences to evaluate.
+        sequences: The M sequences to evaluate.
         batch_size: Sequences per forward pass.
         runtime: Provides the device and the autocast context.
         stop_requested: Polled before every batch.
@@ -52,27 +52,29 @@ def token_losses(
     Raises:
         Stopped: A stop was requested.
     """
-    losses = np.full((len(blocks), blocks.context_length), np.nan, dtype=np.float16)
+    losses = np.full((len(sequences), sequences.context_length), np.nan, dtype=np.float16)
     finished_rows: np.ndarray = state["rows"].cpu().numpy() if state else losses[:0]
     losses[: len(finished_rows)] = finished_rows
-    compute = partial(_compute_batch_losses, model, blocks, batch_size, runtime)
+    compute = partial(_compute_batch_losses, model, sequences, batch_size, runtime)
     with preserve_state(model), passes.measuring():
-        for first_row in range(len(finished_rows), len(blocks), batch_size * passes.num_shares):
+        for first_row in range(len(finished_rows), len(sequences), batch_size * passes.num_shares):
             if stop_requested():
                 if state is not None:
                     state["rows"] = torch.from_numpy(losses[:first_row])
                 raise Stopped
-            end_row = min(first_row + batch_size * passes.num_shares, len(blocks))
+            end_row = min(first_row + batch_size * passes.num_shares, len(sequences))
             losses[first_row:end_row] = np.concatenate(passes.run(compute, range(first_row, end_row, batch_size))[1])
     return losses
 
 
 def _compute_batch_losses(
-    model: LanguageModel, blocks: InMemoryBlocks, batch_size: int, runtime: Runtime, first_rows: Sequence[int]
+    model: LanguageModel, sequences: InMemorySequences, batch_size: int, runtime: Runtime, first_rows: Sequence[int]
 ) -> PassResult:
     losses = []
     for first_row in first_rows:
-        batch = blocks.gather(np.arange(first_row, min(first_row + batch_size, len(blocks))), device=runtime.device)
+        batch = sequences.gather(
+            np.arange(first_row, min(first_row + batch_size, len(sequences))), device=runtime.device
+        )
         with runtime.autocast():
             losses.append(model.token_losses(batch.tokens, batch.targets).half().cpu().numpy())
     return None, losses

@@ -114,7 +114,7 @@ def build_target(config: RunConfig) -> Target:
     return Target(
         recipe={},
         parameters=count_parameters(num_parameters(config.model), settings),
-        tokens=plan.total_blocks * plan.context_length,
+        tokens=plan.total_sequences * plan.context_length,
         settings=settings,
     )
 

@@ -123,8 +123,8 @@ def _read_state(weights: Weights, config: RunConfig) -> dict[str, Any]:
     if not {"engine", "progress", "loader", "logger", "rng"} <= state.keys() or not state["engine"].get("optimizer"):
         raise CheckpointError(_NOT_A_CHECKPOINT)
     if weights.position.micro_step:
-        first_block = build_plan_without_schedule_checks(config).update(weights.position.update).first_block
-        state["progress"] = state["progress"] | {"micro_step": 0, "sequences": first_block}
+        first_sequence = build_plan_without_schedule_checks(config).update(weights.position.update).first_sequence
+        state["progress"] = state["progress"] | {"micro_step": 0, "sequences": first_sequence}
         state["engine"] = state["engine"] | {"accumulated": None}
     return state
 

@@ -132,8 +132,8 @@ def find_branch_update(plan: TrainingPlan, origin: Origin) -> int:
             "budget, as with training.total_tokens, or name an earlier checkpoint."
         )
     sequences = origin.targets // plan.context_length
-    index = bisect_left(range(plan.num_updates), sequences, key=lambda i: plan.update(i).first_block)
-    if index == plan.num_updates or plan.update(index).first_block != sequences:
+    index = bisect_left(range(plan.num_updates), sequences, key=lambda i: plan.update(i).first_sequence)
+    if index == plan.num_updates or plan.update(index).first_sequence != sequences:
         raise ConfigError(
             f"{subject}, in the middle of an update at this batch size and epoch length. Set training.epoch_tokens to "
             f"{origin.targets} or a divisor of it, with training.epoch_boundary=exact."

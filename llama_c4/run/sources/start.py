@@ -22,7 +22,7 @@ from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.pretrained.tokenizer_files import read_tokens
 from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.data.tokenization.tokenizer import PromptEncoder, find_id_difference, load_cached_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.optim.group_lrs import LR_FACTOR
@@ -63,7 +63,7 @@ class Start:
         """The weights to build the engine with, or None for a branch. An optimizer may copy them when it is built."""
         return self.source.weights.select(None) if self.source.state is None else None
 
-    def restore(self, engine: Trainable, stream: BlockStream, progress: Progress) -> None:
+    def restore(self, engine: Trainable, stream: SequenceStream, progress: Progress) -> None:
         """Load a branch's weights, optimizer state and position, keeping this run's hyperparameters.
 
         Raises:

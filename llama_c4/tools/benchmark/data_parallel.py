@@ -37,7 +37,7 @@ from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.tools.profiling.cli import build_benchmark_parser, print_report
 from llama_c4.tools.profiling.interleave import Result, run_interleaved_in_process
 from llama_c4.tools.profiling.local_ranks import run_on_ranks, time_slowest_rank
-from llama_c4.tools.profiling.timed_run import CallbackLogger, NoCheckpoints, SyntheticBlocks
+from llama_c4.tools.profiling.timed_run import CallbackLogger, NoCheckpoints, SyntheticSequences
 from llama_c4.tools.profiling.workload import compose_cpu_config
 from llama_c4.trainer.loop import Stream, train
 from llama_c4.training_plan import Progress
@@ -99,16 +99,16 @@ def _measure(config: RunConfig, options: argparse.Namespace) -> dict[str, Result
     """Time both candidates on this rank. `loss` is the loss of the trained model, which must agree."""
     ranks = init_distributed()
     runtime = build_runtime(config.runtime, ranks=ranks)
-    blocks: Any = SyntheticBlocks(config.model, config.training.batch_tokens, runtime.device)
+    sequences: Any = SyntheticSequences(config.model, config.training.batch_tokens, runtime.device)
     stream = RankStream(
-        blocks, rank=ranks.rank, micro_batch_size=options.micro_batch_size, context_length=options.context_length
+        sequences, rank=ranks.rank, micro_batch_size=options.micro_batch_size, context_length=options.context_length
     )
     candidates = {"ddp": _build_plain_loop(config, runtime, stream), "ours": _build_our_loop(config, runtime, stream)}
     timed = {name: partial(time_slowest_rank, ranks, update) for name, (_, update) in candidates.items()}
     samples = run_interleaved_in_process(timed, rounds=options.rounds, warmup=options.warmup)
     ranks.close()
     with torch.no_grad():
-        losses = {name: float(_MeanLoss(model)(blocks.batch(0, 1))) for name, (model, _) in candidates.items()}
+        losses = {name: float(_MeanLoss(model)(sequences.batch(0, 1))) for name, (model, _) in candidates.items()}
     return {name: {"status": "measured", "seconds": samples[name], "loss": losses[name]} for name in candidates}
 
 

@@ -50,8 +50,8 @@ SEED = 42
 
 @final
 @dataclass(frozen=True)
-class Blocks:
-    """The benchmark dataset: equal-length token sequences ("blocks").
+class Corpus:
+    """The benchmark dataset: equal-length token sequences.
 
     Attributes:
         folder: Contains the data in each loader's format: `cache`, `tokens.bin`, `arrow`, `litdata`.
@@ -80,44 +80,44 @@ class Blocks:
 # --- ours -------------------------------------------------------------------------------------------------------------
 
 
-def write_tokens(blocks: Blocks, *, shard_tokens: int) -> None:
+def write_tokens(corpus: Corpus, *, shard_tokens: int) -> None:
     """Prepare a token cache, and copy its tokens to a flat file for the other loaders."""
-    num_tokens = blocks.rows * blocks.context_length
-    overrides = [f"data.cache_dir={blocks.folder / 'cache'}", f"data.shard_tokens={shard_tokens}"]
+    num_tokens = corpus.rows * corpus.context_length
+    overrides = [f"data.cache_dir={corpus.folder / 'cache'}", f"data.shard_tokens={shard_tokens}"]
     config = compose_config(
         ["data=markov", *overrides, f"data.train_tokens={num_tokens + 1}", "data.validation_tokens=2"]
     )
     vocab_size = config.model.vocab_size
     cache = prepare(config.data, vocab_size=vocab_size, context_length=1, train_tokens_needed=None, progress=False)
-    cache.train.read(0, num_tokens).astype("<u2", copy=False).tofile(blocks.folder / "tokens.bin")
+    cache.train.read(0, num_tokens).astype("<u2", copy=False).tofile(corpus.folder / "tokens.bin")
 
 
-def _iter_llama_c4(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
+def _iter_llama_c4(corpus: Corpus, *, prefetch: bool) -> Iterator[Tensor]:
     stream = open_group_stream(
-        TokenCache.open(blocks.folder / "cache"),
-        context_length=blocks.context_length,
+        TokenCache.open(corpus.folder / "cache"),
+        context_length=corpus.context_length,
         group_size=2,
         seed=SEED,
-        total_blocks=blocks.rows,
+        total_sequences=corpus.rows,
         device=torch.device("cpu"),
         prefetch=prefetch,
     )
-    for first in range(0, blocks.rows, blocks.batch_size):
-        yield stream.batch(first, min(blocks.batch_size, blocks.rows - first)).tokens
+    for first in range(0, corpus.rows, corpus.batch_size):
+        yield stream.batch(first, min(corpus.batch_size, corpus.rows - first)).tokens
     stream.close()
 
 
 # --- numpy memmap, with and without DataLoader workers ----------------------------------------------------------------
 
 
-def _memmap(blocks: Blocks) -> Iterator[Tensor]:
-    tokens = blocks.tokens
-    return (torch.from_numpy(tokens[rows].astype(np.int64)) for rows in blocks.batch_indices)
+def _memmap(corpus: Corpus) -> Iterator[Tensor]:
+    tokens = corpus.tokens
+    return (torch.from_numpy(tokens[rows].astype(np.int64)) for rows in corpus.batch_indices)
 
 
 class _MappedRows(Dataset[Tensor]):
-    def __init__(self, blocks: Blocks) -> None:
-        self.tokens = blocks.tokens
+    def __init__(self, corpus: Corpus) -> None:
+        self.tokens = corpus.tokens
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -126,36 +126,36 @@ class _MappedRows(Dataset[Tensor]):
         return torch.from_numpy(self.tokens[rows].astype(np.int64))
 
 
-def _memmap_with_workers(blocks: Blocks) -> Iterator[Tensor]:
-    rows, size = _MappedRows(blocks), blocks.batch_size
+def _memmap_with_workers(corpus: Corpus) -> Iterator[Tensor]:
+    rows, size = _MappedRows(corpus), corpus.batch_size
     return iter(DataLoader(rows, batch_size=size, shuffle=True, num_workers=2, collate_fn=default_convert))
 
 
 # --- Hugging Face datasets (Arrow) ------------------------------------------------------------------------------------
 
 
-def _write_arrow(blocks: Blocks) -> None:
+def _write_arrow(corpus: Corpus) -> None:
     import datasets
     import pyarrow
 
     datasets.disable_progress_bars()
-    rows = pyarrow.FixedSizeListArray.from_arrays(pyarrow.array(blocks.tokens.reshape(-1)), blocks.context_length)
-    datasets.Dataset(pyarrow.table({"tokens": rows})).save_to_disk(str(blocks.folder / "arrow"))
+    rows = pyarrow.FixedSizeListArray.from_arrays(pyarrow.array(corpus.tokens.reshape(-1)), corpus.context_length)
+    datasets.Dataset(pyarrow.table({"tokens": rows})).save_to_disk(str(corpus.folder / "arrow"))
 
 
-def _arrow_rows(blocks: Blocks) -> Any:
+def _arrow_rows(corpus: Corpus) -> Any:
     import datasets
 
-    return datasets.load_from_disk(str(blocks.folder / "arrow")).with_format("numpy")
+    return datasets.load_from_disk(str(corpus.folder / "arrow")).with_format("numpy")
 
 
-def _arrow(blocks: Blocks) -> Iterator[Tensor]:
-    table = _arrow_rows(blocks)
-    return (torch.from_numpy(table[rows.tolist()]["tokens"].astype(np.int64)) for rows in blocks.batch_indices)
+def _arrow(corpus: Corpus) -> Iterator[Tensor]:
+    table = _arrow_rows(corpus)
+    return (torch.from_numpy(table[rows.tolist()]["tokens"].astype(np.int64)) for rows in corpus.batch_indices)
 
 
-def _arrow_dataloader(blocks: Blocks) -> Iterator[Tensor]:
-    return iter(DataLoader(_arrow_rows(blocks), batch_size=blocks.batch_size, shuffle=True, collate_fn=_stack_rows))
+def _arrow_dataloader(corpus: Corpus) -> Iterator[Tensor]:
+    return iter(DataLoader(_arrow_rows(corpus), batch_size=corpus.batch_size, shuffle=True, collate_fn=_stack_rows))
 
 
 def _stack_rows(rows: list[dict[str, np.ndarray]]) -> Tensor:
@@ -165,14 +165,14 @@ def _stack_rows(rows: list[dict[str, np.ndarray]]) -> Tensor:
 # --- litdata ----------------------------------------------------------------------------------------------------------
 
 
-def _write_litdata(blocks: Blocks) -> None:
+def _write_litdata(corpus: Corpus) -> None:
     from litdata import optimize
     from litdata.streaming.item_loader import TokensLoader
 
     optimize(
-        fn=partial(_litdata_rows, blocks),
-        inputs=list(range(0, blocks.rows, 4096)),
-        output_dir=str(blocks.folder / "litdata"),
+        fn=partial(_litdata_rows, corpus),
+        inputs=list(range(0, corpus.rows, 4096)),
+        output_dir=str(corpus.folder / "litdata"),
         chunk_bytes="64MB",
         item_loader=TokensLoader(),
         num_workers=1,
@@ -180,17 +180,17 @@ def _write_litdata(blocks: Blocks) -> None:
     )
 
 
-def _litdata_rows(blocks: Blocks, start: int) -> Iterator[Tensor]:
-    yield torch.from_numpy(blocks.tokens[start : start + 4096].reshape(-1).copy())
+def _litdata_rows(corpus: Corpus, start: int) -> Iterator[Tensor]:
+    yield torch.from_numpy(corpus.tokens[start : start + 4096].reshape(-1).copy())
 
 
-def _litdata(blocks: Blocks) -> Iterator[Tensor]:
+def _litdata(corpus: Corpus) -> Iterator[Tensor]:
     from litdata import StreamingDataLoader, StreamingDataset
     from litdata.streaming.item_loader import TokensLoader
 
-    loader = TokensLoader(block_size=blocks.context_length)
-    rows = StreamingDataset(str(blocks.folder / "litdata"), item_loader=loader, shuffle=True, seed=SEED)
-    return (batch.long() for batch in StreamingDataLoader(rows, batch_size=blocks.batch_size, num_workers=0))
+    loader = TokensLoader(block_size=corpus.context_length)
+    rows = StreamingDataset(str(corpus.folder / "litdata"), item_loader=loader, shuffle=True, seed=SEED)
+    return (batch.long() for batch in StreamingDataLoader(rows, batch_size=corpus.batch_size, num_workers=0))
 
 
 # --- the comparison ---------------------------------------------------------------------------------------------------
@@ -201,8 +201,8 @@ def _litdata(blocks: Blocks) -> Iterator[Tensor]:
 class Loader:
     """A loader's epoch iterator, the function that writes its data, and the library to import before timing."""
 
-    epoch: Callable[[Blocks], Iterator[Tensor]]
-    write: Callable[[Blocks], None] = lambda blocks: None
+    epoch: Callable[[Corpus], Iterator[Tensor]]
+    write: Callable[[Corpus], None] = lambda corpus: None
     library: str = "torch"
 
 
@@ -225,11 +225,11 @@ def _import_loader(name: str, packages: str) -> Loader:
     return LOADERS[name]
 
 
-def _verify_loader(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
+def _verify_loader(name: str, packages: str, corpus: Corpus, turns: Turns) -> Result:
     """Write the loader's data, run one epoch and return its checksums."""
     loader = _import_loader(name, packages)
-    loader.write(blocks)
-    return {"sums": compute_checksums(loader.epoch(blocks))}
+    loader.write(corpus)
+    return {"sums": compute_checksums(loader.epoch(corpus))}
 
 
 def compute_checksums(batches: Iterator[Tensor]) -> list[int]:
@@ -241,10 +241,10 @@ def compute_checksums(batches: Iterator[Tensor]) -> list[int]:
     return totals.tolist()
 
 
-def _time_epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
+def _time_epoch(name: str, packages: str, corpus: Corpus, turns: Turns) -> Result:
     loader = _import_loader(name, packages)
     start, cpu_start, num_tokens, first_batch_seconds = time.perf_counter(), cpu_seconds(), 0, 0.0
-    for batch in loader.epoch(blocks):
+    for batch in loader.epoch(corpus):
         first_batch_seconds = first_batch_seconds or time.perf_counter() - start
         num_tokens += batch.numel()
     return {
@@ -255,19 +255,19 @@ def _time_epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Resul
     }
 
 
-def measure(blocks: Blocks, *, names: Sequence[str], rounds: int, packages: str) -> dict[str, Result]:
+def measure(corpus: Corpus, *, names: Sequence[str], rounds: int, packages: str) -> dict[str, Result]:
     """Write each loader's data, verify its output, then time interleaved epochs.
 
     Args:
-        blocks: The dataset. Its folder must already contain the tokens.
+        corpus: The dataset. Its folder must already contain the tokens.
         names: Keys of `LOADERS`.
         rounds: Timed epochs per loader.
         packages: Fallback site-packages folder for litdata.
     """
-    checked = run_interleaved({name: partial(_verify_loader, name, packages, blocks) for name in names})
-    check_checksums(checked, compute_checksums(_memmap(blocks)))
+    checked = run_interleaved({name: partial(_verify_loader, name, packages, corpus) for name in names})
+    check_checksums(checked, compute_checksums(_memmap(corpus)))
     working = [name for name, result in checked.items() if result["status"] == "measured"]
-    epochs = {name: partial(_time_epoch, name, packages, blocks) for name in working}
+    epochs = {name: partial(_time_epoch, name, packages, corpus) for name in working}
     return checked | run_interleaved_fresh(epochs, rounds=rounds)
 
 
@@ -293,9 +293,9 @@ def main(args: Sequence[str] | None = None) -> None:
     except (OSError, subprocess.CalledProcessError) as error:
         parser.error(f"argument --litdata-python: {error}. Pass an interpreter that has litdata, or omit the option.")
     with tempfile.TemporaryDirectory() as folder:
-        blocks = Blocks(Path(folder), options.rows, options.context_length, options.batch_size)
-        write_tokens(blocks, shard_tokens=options.shard_tokens)
-        results = measure(blocks, names=options.candidates, rounds=options.rounds, packages=packages)
+        corpus = Corpus(Path(folder), options.rows, options.context_length, options.batch_size)
+        write_tokens(corpus, shard_tokens=options.shard_tokens)
+        results = measure(corpus, names=options.candidates, rounds=options.rounds, packages=packages)
     first_result = results[options.candidates[0]]
 
     def format_throughput(key: str, row: Result) -> str:

@@ -26,7 +26,7 @@ from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, 
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import Engine, build_engine, count_micro_step_blocks, resolve_micro_batch_size, set_up_run
+from llama_c4.run.build import Engine, build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime, resolve_device_type
@@ -265,17 +265,17 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     if not workers:
         tokens = tokens[0]
     initial_weights, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
-    labels[..., : plan.update(0).end_block, ::8] = IGNORE_INDEX
+    labels[..., : plan.update(0).end_sequence, ::8] = IGNORE_INDEX
     losses, gradient, sequences_per_micro_step, num_splits = (
         [],
         initial_weights,
-        count_micro_step_blocks(config),
+        count_micro_step_sequences(config),
         num_data_shards(config.topology),
     )
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
-        for first in range(update.first_block, update.end_block, sequences_per_micro_step):
-            rows = slice(first // num_splits, min(first + sequences_per_micro_step, update.end_block) // num_splits)
+        for first in range(update.first_sequence, update.end_sequence, sequences_per_micro_step):
+            rows = slice(first // num_splits, min(first + sequences_per_micro_step, update.end_sequence) // num_splits)
             inputs, targets = tokens[..., rows, :-1].contiguous(), labels[..., rows, :].contiguous()
             num_targets = int((targets != IGNORE_INDEX).sum())
             engine.accumulate(Batch(inputs.to(runtime.device), targets.to(runtime.device), num_targets), update)
@@ -289,7 +289,7 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
 
 def _sample_tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:
     """Sample a worker's random token sequences, [sequences, T + 1]."""
-    shape = (plan.total_blocks, model.context_length + 1)
+    shape = (plan.total_sequences, model.context_length + 1)
     return torch.randint(model.vocab_size, shape, generator=make_generator(worker, "parity"))
 
 

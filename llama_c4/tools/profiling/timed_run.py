@@ -24,7 +24,7 @@ from llama_c4.run.build import (
     build_engine,
     build_exact_runtime,
     build_training_stream,
-    count_micro_step_blocks,
+    count_micro_step_sequences,
     describe_tuning_setup,
 )
 from llama_c4.run.data_checks import open_run_cache
@@ -47,7 +47,7 @@ from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
 @final
-class SyntheticBlocks:
+class SyntheticSequences:
     """One update's worth of random tokens, kept on the device so that data loading is not measured."""
 
     def __init__(self, model: ModelConfig, batch_tokens: int, device: torch.device) -> None:
@@ -64,11 +64,11 @@ class SyntheticBlocks:
 
 def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
     """Build a stream of random tokens in the shape that the engine expects, with a worker dimension if needed."""
-    blocks: Any = SyntheticBlocks(config.model, config.training.batch_tokens, device)
+    sequences: Any = SyntheticSequences(config.model, config.training.batch_tokens, device)
     if not isinstance(config.topology, PackedConfig):
-        return blocks
+        return sequences
     stream_class = SplitStream if config.topology.streams == "split" else SharedStream
-    return stream_class(blocks, config.topology.num_workers)
+    return stream_class(sequences, config.topology.num_workers)
 
 
 @final
@@ -142,7 +142,7 @@ def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: Training
     """
     engine = build_engine(config, runtime, plan)
     if isinstance(engine, FullBatchEngine):
-        first_batch = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
+        first_batch = stream.batch(0, min(count_micro_step_sequences(config), plan.batch_sequences))
         engine.calibrate(engine.densify(engine.compute_gradients(first_batch)[1]))
     return engine
 
@@ -154,7 +154,7 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
         stream,
         plan,
         Progress(),
-        micro_batch_size=count_micro_step_blocks(config),
+        micro_batch_size=count_micro_step_sequences(config),
         get_lr=build_lr_function(config.optim, config.lr_schedule, plan),
         checkpoints=NoCheckpoints(),
         logger=logger,

@@ -273,7 +273,7 @@ class GatheringLogger:
             try:
                 gathered = next(outcomes)
             except DivergedError:
-                progress.update, progress.sequences = queued.update.index, queued.update.end_block
+                progress.update, progress.sequences = queued.update.index, queued.update.end_sequence
                 raise
             if queued.update.ends_epoch:
                 # The record includes the consensus distance. Only rank 0 builds records, but all ranks must reduce.

@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from llama_c4.config.errors import DivergedError
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenSplit
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.custom import CustomModel
 from llama_c4.runtime.compilation import LossFunction
@@ -256,7 +256,7 @@ def summarize_validation(
         "perplexity": perplexity(loss),
         "bits_per_byte": math.fsum(bits) / len(bits) if bits else None,
         "num_targets": results[0].num_targets,
-        "num_blocks": results[0].num_blocks,
+        "num_blocks": results[0].num_sequences,
         **build_worker_fields(
             "loss", ((i, math.nan if result is None else result.loss) for i, result in workers.items())
         ),
@@ -283,7 +283,7 @@ class ForwardPasses:
     def compute_losses(self, model: nn.Module) -> dict[str, float]:
         """Return the mean loss of each pass in nats per token, leaving the model and RNG state unchanged."""
         if self._batch is None:
-            self._batch = read_blocks(
+            self._batch = read_sequences(
                 self._split, self._indices, context_length=self._shape[1], device=self._runtime.device
             )
         with preserve_state(model):

@@ -1,6 +1,6 @@
 """Validation loss over sequences of a split, computed without side effects on the model or the process.
 
-In identifiers, a block is a sequence of `context_length` tokens, and `num_targets` counts the tokens to predict.
+`num_targets` counts the tokens to predict.
 
 The evaluation data of a run: a fixed validation subset, the full validation split and a training sample.
 
@@ -23,11 +23,11 @@ from llama_c4.config.schema import EvaluationConfig
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.data.cache_match import check_evaluation_splits
-from llama_c4.data.loading.indexed_blocks import (
-    InMemoryBlocks,
-    count_blocks_with_remainder,
-    read_blocks,
-    select_evenly_spaced_blocks,
+from llama_c4.data.loading.indexed_sequences import (
+    InMemorySequences,
+    count_sequences_with_remainder,
+    read_sequences,
+    select_evenly_spaced_sequences,
 )
 from llama_c4.model.compiled import compile_loss
 from llama_c4.runtime.compilation import LossFunction
@@ -48,7 +48,7 @@ class ValidationResult:
     Attributes:
         loss: Mean loss, in nats per token.
         num_targets: Number of tokens with non-ignored labels.
-        num_blocks: Number of sequences, including a padded final sequence.
+        num_sequences: Number of sequences, including a padded final sequence.
         perplexity: exp(loss), or infinity on overflow.
         bits_per_byte: See the function `bits_per_byte`. None if the source has no text.
         sums: Loss sum and token count of each batch, in reading order, float64 [2, batches].
@@ -56,31 +56,33 @@ class ValidationResult:
 
     loss: float
     num_targets: int
-    num_blocks: int
+    num_sequences: int
     perplexity: float
     bits_per_byte: float | None
     sums: np.ndarray = field(compare=False, repr=False)
 
 
-def choose_subset(num_full_blocks: int, *, subset_blocks: int, seed: int) -> np.ndarray:
-    """Sample min(subset_blocks, num_full_blocks) distinct sequence indices from the seed, as sorted int64."""
-    chosen = np.random.default_rng(seed).choice(num_full_blocks, min(subset_blocks, num_full_blocks), replace=False)
+def choose_subset(num_full_sequences: int, *, subset_blocks: int, seed: int) -> np.ndarray:
+    """Sample min(subset_blocks, num_full_sequences) distinct sequence indices from the seed, as sorted int64."""
+    chosen = np.random.default_rng(seed).choice(
+        num_full_sequences, min(subset_blocks, num_full_sequences), replace=False
+    )
     return np.sort(chosen)
 
 
-def choose_midpoint_blocks(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
-    """Divide range(num_blocks) into at most `sample_blocks` equal intervals and return their midpoints, as int64."""
-    count = min(sample_blocks, num_blocks)
-    return (2 * np.arange(count) + 1) * num_blocks // (2 * count)
+def choose_midpoint_sequences(num_sequences: int, *, sample_blocks: int) -> np.ndarray:
+    """Divide range(num_sequences) into at most `sample_blocks` equal intervals and return their midpoints, as int64."""
+    count = min(sample_blocks, num_sequences)
+    return (2 * np.arange(count) + 1) * num_sequences // (2 * count)
 
 
-def select_rank_blocks(indices: Sequence[int] | np.ndarray, *, batch_size: int, runtime: Runtime) -> np.ndarray:
+def select_rank_sequences(indices: Sequence[int] | np.ndarray, *, batch_size: int, runtime: Runtime) -> np.ndarray:
     """Return the indices of the sequences that this rank evaluates. Batches are assigned to ranks round-robin."""
     batch_indices = np.arange(len(indices)) // batch_size
     return np.asarray(indices)[batch_indices % runtime.ranks.size == runtime.ranks.rank]
 
 
-def evaluate_blocks(
+def evaluate_sequences(
     model: nn.Module,
     split: TokenSplit,
     indices: Sequence[int] | np.ndarray,
@@ -106,11 +108,11 @@ def evaluate_blocks(
         update: Number of completed updates, for error messages.
     """
 
-    rank_indices = select_rank_blocks(indices, batch_size=batch_size, runtime=runtime)
+    rank_indices = select_rank_sequences(indices, batch_size=batch_size, runtime=runtime)
 
     def batches(size: int) -> Iterator[Batch]:
         for start in range(0, len(rank_indices), size):
-            yield read_blocks(
+            yield read_sequences(
                 split, rank_indices[start : start + size], context_length=context_length, device=runtime.device
             )
 
@@ -118,7 +120,7 @@ def evaluate_blocks(
         model,
         split,
         batches,
-        num_blocks=len(indices),
+        num_sequences=len(indices),
         batch_size=batch_size,
         runtime=runtime,
         loss_fn=loss_fn,
@@ -133,7 +135,7 @@ def evaluate_batches(
     split: TokenSplit,
     batches: Batches,
     *,
-    num_blocks: int,
+    num_sequences: int,
     batch_size: int,
     runtime: Runtime,
     loss_fn: LossFunction | None,
@@ -148,7 +150,7 @@ def evaluate_batches(
 
     Args:
         batches: Maps a batch size to this rank's batches.
-        num_blocks: Number of sequences, over all ranks.
+        num_sequences: Number of sequences, over all ranks.
         loss_fn: Compiled replacement for `model.loss_sum`, used for full batches.
         entropy_floor: Entropy rate of the data source in nats per token, if known.
         update: Number of completed updates, for error messages.
@@ -161,7 +163,7 @@ def evaluate_batches(
     """
     with preserve_state(model), runtime.autocast():
         world_size, rank = runtime.ranks.size, runtime.ranks.rank
-        num_steps = math.ceil(num_blocks / (batch_size * world_size))
+        num_steps = math.ceil(num_sequences / (batch_size * world_size))
         sums = torch.zeros(2, num_steps * world_size, dtype=torch.float64, device=runtime.device)
         rank_batches = iter(batches(batch_size))
         for step in range(num_steps):
@@ -192,7 +194,7 @@ def evaluate_batches(
     return ValidationResult(
         loss=loss,
         num_targets=int(num_targets),
-        num_blocks=num_blocks,
+        num_sequences=num_sequences,
         perplexity=perplexity(loss),
         bits_per_byte=bits_per_byte(loss, split),
         sums=batch_sums[:, batch_sums[1] > 0],
@@ -220,7 +222,7 @@ def _format_after_update(update: int | None) -> str:
 class Validator:
     """Evaluates models on the splits of one token cache (a tokenized dataset).
 
-    Data is read in sequences of `context_length` tokens, which identifiers call blocks. There are three evaluation
+    Data is read in sequences of `context_length` tokens. There are three evaluation
     sets, configured by `config`:
 
     * The validation subset has up to `subset_blocks` full sequences (see `choose_subset`). It is read in one sequential
@@ -254,23 +256,25 @@ class Validator:
         check_evaluation_splits(cache, config, context_length=context_length)
         self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
         self.subset_indices = choose_subset(
-            split.num_blocks(self.context_length), subset_blocks=config.subset_blocks, seed=config.subset_seed
+            split.num_sequences(self.context_length), subset_blocks=config.subset_blocks, seed=config.subset_seed
         )
         self._stop_requested = stop_requested
-        self._subset_blocks: InMemoryBlocks | None = None
+        self._subset_sequences: InMemorySequences | None = None
         sampled_tokens = config.sampled_train_tokens
         self._sample_indices = None if sampled_tokens is None else self._choose_sample(sampled_tokens)
-        self._sample_blocks: InMemoryBlocks | None = None
+        self._sample_sequences: InMemorySequences | None = None
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
     def evaluate_subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
         """Evaluate the validation subset. See `evaluate_batches` for the errors; `update` is used in their messages."""
-        if self._subset_blocks is None:
-            self._subset_blocks = self._load_blocks(self._cache.validation, self.subset_indices, self.context_length)
+        if self._subset_sequences is None:
+            self._subset_sequences = self._load_sequences(
+                self._cache.validation, self.subset_indices, self.context_length
+            )
         return self._evaluate(
             model,
             self._cache.validation,
-            self._subset_blocks,
+            self._subset_sequences,
             len(self.subset_indices),
             self._cache.entropy_floor,
             update,
@@ -280,38 +284,40 @@ class Validator:
         """Evaluate the training sample. The entropy floor is not checked, because training data may be memorized."""
         if self._sample_indices is None:
             raise RuntimeError("evaluation.sampled_train_tokens=null: there is no training sample")
-        if self._sample_blocks is None:
-            self._sample_blocks = self._load_blocks(self._cache.train, self._sample_indices, self._train_context_length)
-        return self._evaluate(model, self._cache.train, self._sample_blocks, len(self._sample_indices), None, update)
+        if self._sample_sequences is None:
+            self._sample_sequences = self._load_sequences(
+                self._cache.train, self._sample_indices, self._train_context_length
+            )
+        return self._evaluate(model, self._cache.train, self._sample_sequences, len(self._sample_indices), None, update)
 
-    def _load_blocks(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemoryBlocks:
+    def _load_sequences(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemorySequences:
         """Read this rank's share of the sequences into memory."""
-        rank_indices = select_rank_blocks(indices, batch_size=self._config.batch_size, runtime=self._runtime)
-        return InMemoryBlocks(split, rank_indices, context_length=context_length)
+        rank_indices = select_rank_sequences(indices, batch_size=self._config.batch_size, runtime=self._runtime)
+        return InMemorySequences(split, rank_indices, context_length=context_length)
 
     def _choose_sample(self, num_tokens: int) -> np.ndarray:
         context_length, sample_blocks = self._train_context_length, self._config.sample_blocks
         if sample_blocks is None:
-            return choose_midpoint_blocks(num_tokens // context_length, sample_blocks=self._config.subset_blocks)
-        return select_evenly_spaced_blocks(num_tokens // context_length, max_blocks=sample_blocks)
+            return choose_midpoint_sequences(num_tokens // context_length, sample_blocks=self._config.subset_blocks)
+        return select_evenly_spaced_sequences(num_tokens // context_length, max_sequences=sample_blocks)
 
     def _evaluate(
         self,
         model: nn.Module,
         split: TokenSplit,
-        blocks: InMemoryBlocks,
-        num_blocks: int,
+        sequences: InMemorySequences,
+        num_sequences: int,
         entropy_floor: float | None,
         update: int | None,
     ) -> ValidationResult:
         return evaluate_batches(
             model,
             split,
-            lambda size: blocks.batches(size, device=self._runtime.device),
-            num_blocks=num_blocks,
+            lambda size: sequences.batches(size, device=self._runtime.device),
+            num_sequences=num_sequences,
             batch_size=self._config.batch_size,
             runtime=self._runtime,
-            loss_fn=self._get_loss_fn(model, blocks.context_length),
+            loss_fn=self._get_loss_fn(model, sequences.context_length),
             entropy_floor=entropy_floor,
             update=update,
             stop_requested=self._stop_requested,
@@ -320,10 +326,10 @@ class Validator:
     def evaluate_full_split(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
         """Evaluate the full validation split in order. Raises the errors of `evaluate_batches`."""
         split = self._cache.validation
-        return evaluate_blocks(
+        return evaluate_sequences(
             model,
             split,
-            range(count_blocks_with_remainder(split, self.context_length)),
+            range(count_sequences_with_remainder(split, self.context_length)),
             context_length=self.context_length,
             batch_size=self._config.batch_size,
             runtime=self._runtime,

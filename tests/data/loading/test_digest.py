@@ -1,4 +1,4 @@
-"""The stream digest is equal exactly when the blocks and their order are equal."""
+"""The stream digest is equal exactly when the sequences and their order are equal."""
 
 import numpy as np
 import torch
@@ -11,14 +11,14 @@ from tests.data.small_cache import markov as data_of
 V1 = {"loader": "v1", "shuffle_group_size": None, "buffer_size_mib": 1, "prefetch": False}
 
 
-def stream(cache, *, seed=3, total_blocks=20, **data):
+def stream(cache, *, seed=3, total_sequences=20, **data):
     settings, device = data_of(cache, **data), torch.device("cpu")
     return build_stream(
-        settings, cache, context_length=CONTEXT_LENGTH, seed=seed, total_blocks=total_blocks, device=device
+        settings, cache, context_length=CONTEXT_LENGTH, seed=seed, total_sequences=total_sequences, device=device
     )
 
 
-def test_different_blocks_or_order_change_the_digest(tmp_path):
+def test_different_sequences_or_order_change_the_digest(tmp_path):
     cache = write_cache(tmp_path / "a")
     other = write_cache(tmp_path / "b", train=small_tokens(129, seed=9))
     streams = [

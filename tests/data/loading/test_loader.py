@@ -1,4 +1,4 @@
-"""Loader v2 on real files: 28 blocks of 4 targets in 5 groups of two shards of 11 tokens."""
+"""Loader v2 on real files: 28 sequences of 4 targets in 5 groups of two shards of 11 tokens."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.schema import MarkovConfig
 from llama_c4.data.batch import split_among_workers
 from llama_c4.data.cache import TokenCache, TokenSplit
-from llama_c4.data.loading.block_stream import ShuffledStream
-from llama_c4.data.loading.loader import BlockStream, build_stream, open_group_stream
+from llama_c4.data.loading.loader import SequenceStream, build_stream, open_group_stream
+from llama_c4.data.loading.shuffled_stream import ShuffledStream
 from tests.data.small_cache import (
     CONTEXT_LENGTH,
     SHARD_TOKENS,
@@ -35,25 +35,30 @@ from tests.data.small_cache import (
 )
 
 CPU = torch.device("cpu")
-BLOCKS = 28
+SEQUENCES = 28
 
 
 @pytest.fixture(scope="module")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
-    """A cache whose token ids equal their positions, so that every block is identifiable."""
+    """A cache whose token ids equal their positions, so that every sequence is identifiable."""
     tokens = np.arange(TRAIN_TOKENS, dtype=np.uint16)
     return write_cache(tmp_path_factory.mktemp("data") / "cache", train=tokens, vocab_size=TRAIN_TOKENS)
 
 
 def open_stream(
-    cache: TokenCache, *, prefetch: bool = True, seed: int | None = 3, group_size: int = 2, total_blocks: int = BLOCKS
+    cache: TokenCache,
+    *,
+    prefetch: bool = True,
+    seed: int | None = 3,
+    group_size: int = 2,
+    total_sequences: int = SEQUENCES,
 ) -> ShuffledStream:
     return open_group_stream(
         cache,
         context_length=CONTEXT_LENGTH,
         group_size=group_size,
         seed=seed,
-        total_blocks=total_blocks,
+        total_sequences=total_sequences,
         device=CPU,
         prefetch=prefetch,
     )
@@ -66,8 +71,8 @@ def stream(cache: TokenCache) -> Iterator[ShuffledStream]:
     stream.close()
 
 
-def read_block_indices(stream: BlockStream, first: int, count: int) -> list[int]:
-    """Return the indices of the blocks at these positions, checking the content of each row."""
+def read_sequence_indices(stream: SequenceStream, first: int, count: int) -> list[int]:
+    """Return the indices of the sequences at these positions, checking the content of each row."""
     batch = stream.batch(first, count)
     starts = batch.tokens[:, 0]
     expected = starts[:, None] + torch.arange(CONTEXT_LENGTH)
@@ -77,18 +82,18 @@ def read_block_indices(stream: BlockStream, first: int, count: int) -> list[int]
     return (starts // CONTEXT_LENGTH).tolist()
 
 
-def in_batches(stream: BlockStream, sizes: Iterator[int], *, start: int = 0, end: int = BLOCKS) -> list[int]:
-    blocks = []
+def in_batches(stream: SequenceStream, sizes: Iterator[int], *, start: int = 0, end: int = SEQUENCES) -> list[int]:
+    sequences = []
     while start < end:
         count = min(next(sizes), end - start)
-        blocks += read_block_indices(stream, start, count)
+        sequences += read_sequence_indices(stream, start, count)
         start += count
-    return blocks
+    return sequences
 
 
-def test_every_usable_block_is_read_exactly_once(stream: ShuffledStream) -> None:
-    assert stream.capacity == BLOCKS
-    assert sorted(in_batches(stream, itertools.repeat(3))) == list(range(BLOCKS))
+def test_every_usable_sequence_is_read_exactly_once(stream: ShuffledStream) -> None:
+    assert stream.capacity == SEQUENCES
+    assert sorted(in_batches(stream, itertools.repeat(3))) == list(range(SEQUENCES))
 
 
 def test_batches_are_contiguous_int64(stream: ShuffledStream) -> None:
@@ -99,61 +104,61 @@ def test_batches_are_contiguous_int64(stream: ShuffledStream) -> None:
 
 
 @settings(max_examples=40, deadline=None)
-@given(st.lists(st.integers(1, BLOCKS), min_size=1), st.booleans(), st.integers(0, 3))
+@given(st.lists(st.integers(1, SEQUENCES), min_size=1), st.booleans(), st.integers(0, 3))
 def test_order_is_independent_of_prefetch_and_batch_size(
     cache: TokenCache, sizes: list[int], prefetch: bool, seed: int
 ) -> None:
     whole, parts = open_stream(cache, prefetch=False, seed=seed), open_stream(cache, prefetch=prefetch, seed=seed)
-    assert in_batches(parts, itertools.cycle(sizes)) == read_block_indices(whole, 0, BLOCKS)
+    assert in_batches(parts, itertools.cycle(sizes)) == read_sequence_indices(whole, 0, SEQUENCES)
     parts.close()
 
 
 def test_groups_advance_in_file_order_and_are_shuffled_inside(stream: ShuffledStream) -> None:
-    blocks = read_block_indices(stream, 0, BLOCKS)
-    groups = [block * CONTEXT_LENGTH // (2 * SHARD_TOKENS) for block in blocks]
+    sequences = read_sequence_indices(stream, 0, SEQUENCES)
+    groups = [sequence * CONTEXT_LENGTH // (2 * SHARD_TOKENS) for sequence in sequences]
     assert groups == sorted(groups)
-    assert blocks != sorted(blocks)
+    assert sequences != sorted(sequences)
 
 
 def test_shorter_budget_gives_a_prefix_of_a_longer_one(cache: TokenCache) -> None:
-    longest = read_block_indices(open_stream(cache, prefetch=False), 0, BLOCKS)
-    for total in range(1, BLOCKS):
-        shorter = open_stream(cache, total_blocks=total)
+    longest = read_sequence_indices(open_stream(cache, prefetch=False), 0, SEQUENCES)
+    for total in range(1, SEQUENCES):
+        shorter = open_stream(cache, total_sequences=total)
         assert in_batches(shorter, itertools.repeat(5), end=total) == longest[:total]
         shorter.close()
 
 
 def test_seeds_differ_and_no_seed_is_file_order(cache: TokenCache) -> None:
-    streams = [read_block_indices(open_stream(cache, seed=seed), 0, BLOCKS) for seed in (None, 0, 1, 2)]
-    assert streams[0] == list(range(BLOCKS))
+    streams = [read_sequence_indices(open_stream(cache, seed=seed), 0, SEQUENCES) for seed in (None, 0, 1, 2)]
+    assert streams[0] == list(range(SEQUENCES))
     assert len(set(map(tuple, streams))) == 4
 
 
 @pytest.mark.parametrize("prefetch", [True, False])
 def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache, prefetch: bool) -> None:
-    whole = read_block_indices(open_stream(cache, prefetch=not prefetch), 0, BLOCKS)
-    for cursor in range(BLOCKS):
+    whole = read_sequence_indices(open_stream(cache, prefetch=not prefetch), 0, SEQUENCES)
+    for cursor in range(SEQUENCES):
         resumed = open_stream(cache, prefetch=prefetch)
         assert in_batches(resumed, itertools.repeat(4), start=cursor) == whole[cursor:]
         resumed.close()
 
 
 @settings(max_examples=40, deadline=None)
-@given(st.lists(st.integers(0, BLOCKS - 1), max_size=12), st.booleans())
+@given(st.lists(st.integers(0, SEQUENCES - 1), max_size=12), st.booleans())
 def test_random_access_matches_sequential_access(cache: TokenCache, positions: list[int], prefetch: bool) -> None:
     whole, jumping = (
-        read_block_indices(open_stream(cache, prefetch=False), 0, BLOCKS),
+        read_sequence_indices(open_stream(cache, prefetch=False), 0, SEQUENCES),
         open_stream(cache, prefetch=prefetch),
     )
     for position in positions:
-        count = min(3, BLOCKS - position)
-        assert read_block_indices(jumping, position, count) == whole[position : position + count]
+        count = min(3, SEQUENCES - position)
+        assert read_sequence_indices(jumping, position, count) == whole[position : position + count]
     jumping.close()
 
 
 def test_repeated_resumes_never_repeat_a_batch(cache: TokenCache) -> None:
     seen, cursor = [], 0
-    for stop in (5, 13, 14, BLOCKS):
+    for stop in (5, 13, 14, SEQUENCES):
         resumed = open_stream(cache)
         resumed.check_state(open_stream(cache).state_dict(cursor))
         while cursor < stop:
@@ -169,13 +174,13 @@ def test_workers_partition_the_stream(cache: TokenCache, num_workers: int) -> No
     owned: list[list[int]] = [[] for _ in range(num_workers)]
     stream, sizes = open_stream(cache), itertools.cycle([num_workers, 2 * num_workers])
     cursor = 0
-    while cursor + (count := next(sizes)) <= BLOCKS:
+    while cursor + (count := next(sizes)) <= SEQUENCES:
         tokens = split_among_workers(stream.batch(cursor, count), num_workers).tokens  # [N, B, T]
         for worker in range(num_workers):
             owned[worker] += (tokens[worker, :, 0] // CONTEXT_LENGTH).tolist()
         cursor += count
-    assert cursor >= BLOCKS - 2 * num_workers
-    order = read_block_indices(stream, 0, cursor)
+    assert cursor >= SEQUENCES - 2 * num_workers
+    order = read_sequence_indices(stream, 0, cursor)
     assert owned == [order[worker::num_workers] for worker in range(num_workers)]
     assert len(set(itertools.chain(*owned))) == cursor
     stream.close()
@@ -245,8 +250,8 @@ def test_state_of_an_ancestor_cache_is_accepted(cache: TokenCache, tmp_path: Pat
         tmp_path / "cache", train=tokens, vocab_size=300, ancestors=((cache.identity, TRAIN_TOKENS),)
     )
     continued = open_stream(extended, prefetch=False)
-    continued.check_state(open_stream(cache).state_dict(BLOCKS))
-    assert read_block_indices(continued, 0, BLOCKS) == read_block_indices(open_stream(cache), 0, BLOCKS)
+    continued.check_state(open_stream(cache).state_dict(SEQUENCES))
+    assert read_sequence_indices(continued, 0, SEQUENCES) == read_sequence_indices(open_stream(cache), 0, SEQUENCES)
     with pytest.raises(CheckpointError, match="token cache"):
         open_stream(cache).check_state(continued.state_dict(0))
 
@@ -254,14 +259,14 @@ def test_state_of_an_ancestor_cache_is_accepted(cache: TokenCache, tmp_path: Pat
 # --- capacity ---------------------------------------------------------------------------------------------------------
 
 
-def build(cache: TokenCache, data: MarkovConfig, total_blocks: int) -> BlockStream:
-    return build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=total_blocks, device=CPU)
+def build(cache: TokenCache, data: MarkovConfig, total_sequences: int) -> SequenceStream:
+    return build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_sequences=total_sequences, device=CPU)
 
 
 def test_excessive_budget_error_suggests_sufficient_values(cache: TokenCache) -> None:
-    build(cache, markov(cache), BLOCKS).close()
+    build(cache, markov(cache), SEQUENCES).close()
     with pytest.raises(DataError) as caught:
-        build(cache, markov(cache), BLOCKS + 1)
+        build(cache, markov(cache), SEQUENCES + 1)
     assert re.search(r"29 sequences of 4 targets.* 129 training tokens \w+ 28", str(caught.value))
     assert "data.train_tokens=133" in str(caught.value)  # group 5 ends at token 131, its look-ahead is token 132
     assert "training.total_tokens=112" in str(caught.value)
@@ -319,7 +324,7 @@ def test_resume_reads_only_the_groups_still_needed(
     cache: TokenCache, prefetch: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = Reads(monkeypatch)
-    resumed = open_stream(cache, prefetch=prefetch, total_blocks=22)  # groups 0 to 3
+    resumed = open_stream(cache, prefetch=prefetch, total_sequences=22)  # groups 0 to 3
     in_batches(resumed, itertools.repeat(2), start=12, end=22)
     resumed.close()
     assert reads.ranges == GROUP_RANGES[2:4]
@@ -338,7 +343,7 @@ def test_at_most_two_buffers_are_alive(
     assert reads.alive == 0
 
 
-@pytest.mark.parametrize("end", [1, 20, BLOCKS])
+@pytest.mark.parametrize("end", [1, 20, SEQUENCES])
 def test_close_frees_all_buffers_at_any_position(cache: TokenCache, end: int, monkeypatch: pytest.MonkeyPatch) -> None:
     reads, stream = Reads(monkeypatch), open_stream(cache)
     in_batches(stream, itertools.repeat(1), end=end)
@@ -408,7 +413,7 @@ def test_close_does_not_wait_for_the_rest_of_a_large_group(cache: TokenCache, mo
         stop_requested.set()
         join(thread, timeout)
 
-    monkeypatch.setattr("llama_c4.data.loading.block_stream.READ_TOKENS", 2)
+    monkeypatch.setattr("llama_c4.data.loading.shuffled_stream.READ_TOKENS", 2)
     monkeypatch.setattr(TokenSplit, "read", waiting)
     monkeypatch.setattr(threading.Thread, "join", joined)
     stream = open_stream(cache)
@@ -450,10 +455,10 @@ def test_short_reads_are_completed(cache: TokenCache, monkeypatch: pytest.Monkey
         def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
             return super().readinto(buffer[: min(len(buffer), 3)])
 
-    expected = read_block_indices(open_stream(cache, prefetch=False), 0, BLOCKS)
+    expected = read_sequence_indices(open_stream(cache, prefetch=False), 0, SEQUENCES)
     monkeypatch.setattr(Path, "open", lambda path, mode, buffering: ShortReads(path, mode))
     stream = open_stream(cache)
-    assert read_block_indices(stream, 0, BLOCKS) == expected
+    assert read_sequence_indices(stream, 0, SEQUENCES) == expected
     stream.close()
 
 
@@ -484,7 +489,7 @@ def test_interruption_while_waiting_for_the_next_group_ends_the_thread(
         return read(split, start, count, out)
 
     def interrupted_once(thread: threading.Thread, timeout: float | None = None) -> None:
-        if thread.name == "block-prefetch" and next(joins) == 0:
+        if thread.name == "sequence-prefetch" and next(joins) == 0:
             raise KeyboardInterrupt
         join(thread, timeout)
 
@@ -506,13 +511,13 @@ def test_out_of_range_positions_are_rejected_and_leave_the_stream_usable(
     assert stream.batch(27, 1).num_targets == 4
 
 
-def test_blocks_cross_shard_boundaries_exactly(tmp_path: Path) -> None:
+def test_sequences_cross_shard_boundaries_exactly(tmp_path: Path) -> None:
     tokens = small_tokens(TRAIN_TOKENS, seed=9)
     stream = open_stream(write_cache(tmp_path / "cache", train=tokens), seed=None)
-    batch = stream.batch(0, BLOCKS)
+    batch = stream.batch(0, SEQUENCES)
     stream.close()
-    assert batch.tokens.flatten().tolist() == tokens[: BLOCKS * 4].tolist()
-    assert batch.targets.flatten().tolist() == tokens[1 : BLOCKS * 4 + 1].tolist()
+    assert batch.tokens.flatten().tolist() == tokens[: SEQUENCES * 4].tolist()
+    assert batch.targets.flatten().tolist() == tokens[1 : SEQUENCES * 4 + 1].tolist()
 
 
 # --- CUDA -------------------------------------------------------------------------------------------------------------
@@ -520,14 +525,20 @@ def test_blocks_cross_shard_boundaries_exactly(tmp_path: Path) -> None:
 
 @pytest.mark.cuda
 def test_async_cuda_copies_outlive_their_host_buffers(cache: TokenCache) -> None:
-    expected = open_stream(cache, prefetch=False).batch(0, BLOCKS)
+    expected = open_stream(cache, prefetch=False).batch(0, SEQUENCES)
     stream = open_group_stream(
-        cache, context_length=4, group_size=2, seed=3, total_blocks=BLOCKS, device=torch.device("cuda"), prefetch=True
+        cache,
+        context_length=4,
+        group_size=2,
+        seed=3,
+        total_sequences=SEQUENCES,
+        device=torch.device("cuda"),
+        prefetch=True,
     )
     side = torch.cuda.Stream()
     with torch.cuda.stream(side):
         torch.cuda._sleep(200_000_000)  # the copies are queued after it, long after the host buffers were dropped
-        batches = [stream.batch(position, 1) for position in range(BLOCKS)]
+        batches = [stream.batch(position, 1) for position in range(SEQUENCES)]
     stream.close()
     side.synchronize()
     assert torch.equal(torch.cat([batch.tokens for batch in batches]).cpu(), expected.tokens)

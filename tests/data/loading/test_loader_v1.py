@@ -1,4 +1,4 @@
-"""Loader v1 on real files. A range has at least 1 MiB, so blocks are long: 8 ranges of 4 blocks of 131,072 targets."""
+"""Loader v1 on real files. Ranges have at least 1 MiB: there are 8 ranges of 4 long sequences of 131,072 targets."""
 
 from __future__ import annotations
 
@@ -8,42 +8,42 @@ import torch
 
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.block_stream import ShuffledStream
 from llama_c4.data.loading.loader import build_stream, open_group_stream, open_range_stream
+from llama_c4.data.loading.shuffled_stream import ShuffledStream
 from tests.data.small_cache import markov, reader_threads, write_cache
 
 CPU = torch.device("cpu")
 CONTEXT_LENGTH = 131_072
-BLOCKS = 30
+SEQUENCES = 30
 
 
 @pytest.fixture(scope="module")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
-    """A cache of 30 blocks plus one token, in which block i consists of the id i."""
-    tokens = np.append(np.repeat(np.arange(BLOCKS, dtype=np.uint16), CONTEXT_LENGTH), np.uint16(BLOCKS))
+    """A cache of 30 sequences plus one token, in which sequence i consists of the id i."""
+    tokens = np.append(np.repeat(np.arange(SEQUENCES, dtype=np.uint16), CONTEXT_LENGTH), np.uint16(SEQUENCES))
     return write_cache(tmp_path_factory.mktemp("v1") / "cache", train=tokens, shard_tokens=700_001, vocab_size=99)
 
 
 def open_stream(
-    cache: TokenCache, *, total_blocks: int = BLOCKS, prefetch: bool = False, seed: int | None = 3, mib: int = 1
+    cache: TokenCache, *, total_sequences: int = SEQUENCES, prefetch: bool = False, seed: int | None = 3, mib: int = 1
 ) -> ShuffledStream:
     return open_range_stream(
         cache,
         context_length=CONTEXT_LENGTH,
         buffer_size_mib=mib,
         seed=seed,
-        total_blocks=total_blocks,
+        total_sequences=total_sequences,
         device=CPU,
         prefetch=prefetch,
     )
 
 
-def read_block_indices(stream: ShuffledStream, first: int, count: int) -> list[int]:
+def read_sequence_indices(stream: ShuffledStream, first: int, count: int) -> list[int]:
     batch = stream.batch(first, count)
-    blocks = batch.tokens[:, 0]
-    assert bool((batch.tokens == blocks[:, None]).all())
-    assert torch.equal(batch.targets[:, -1], blocks + 1)
-    return blocks.tolist()
+    sequences = batch.tokens[:, 0]
+    assert bool((batch.tokens == sequences[:, None]).all())
+    assert torch.equal(batch.targets[:, -1], sequences + 1)
+    return sequences.tolist()
 
 
 @pytest.mark.parametrize("prefetch", [False, True])
@@ -51,34 +51,38 @@ def test_order_matches_the_definition(cache: TokenCache, prefetch: bool) -> None
     stream = open_stream(cache, prefetch=prefetch)
     expected = []
     for r in np.random.default_rng(np.random.SeedSequence([3, 0])).permutation(8):
-        rows = np.random.default_rng(np.random.SeedSequence([3, 1, int(r)])).permutation(min(4, BLOCKS - 4 * r))
+        rows = np.random.default_rng(np.random.SeedSequence([3, 1, int(r)])).permutation(min(4, SEQUENCES - 4 * r))
         expected += [4 * int(r) + int(row) for row in rows]
     actual = [
-        block for first in range(0, BLOCKS, 7) for block in read_block_indices(stream, first, min(7, BLOCKS - first))
+        sequence
+        for first in range(0, SEQUENCES, 7)
+        for sequence in read_sequence_indices(stream, first, min(7, SEQUENCES - first))
     ]
     assert actual == expected
-    assert sorted(actual) == list(range(BLOCKS))
+    assert sorted(actual) == list(range(SEQUENCES))
     stream.close()
     assert reader_threads() == []
 
 
 def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache) -> None:
-    whole = read_block_indices(open_stream(cache), 0, BLOCKS)
-    for cursor in range(BLOCKS):
-        assert read_block_indices(open_stream(cache), cursor, min(3, BLOCKS - cursor)) == whole[cursor : cursor + 3]
+    whole = read_sequence_indices(open_stream(cache), 0, SEQUENCES)
+    for cursor in range(SEQUENCES):
+        assert (
+            read_sequence_indices(open_stream(cache), cursor, min(3, SEQUENCES - cursor)) == whole[cursor : cursor + 3]
+        )
 
 
 def test_seeds_differ_and_no_seed_is_file_order(cache: TokenCache) -> None:
-    streams = [read_block_indices(open_stream(cache, seed=seed), 0, BLOCKS) for seed in (None, 0, 1)]
-    assert streams[0] == list(range(BLOCKS))
+    streams = [read_sequence_indices(open_stream(cache, seed=seed), 0, SEQUENCES) for seed in (None, 0, 1)]
+    assert streams[0] == list(range(SEQUENCES))
     assert len(set(map(tuple, streams))) == 3
 
 
 def test_order_depends_on_the_budget_so_a_changed_budget_is_rejected(cache: TokenCache) -> None:
-    long, short = open_stream(cache), open_stream(cache, total_blocks=20)
+    long, short = open_stream(cache), open_stream(cache, total_sequences=20)
     assert short.capacity == 20
-    assert sorted(read_block_indices(short, 0, 20)) == list(range(20))
-    assert read_block_indices(long, 0, 20) != read_block_indices(short, 0, 20)
+    assert sorted(read_sequence_indices(short, 0, 20)) == list(range(20))
+    assert read_sequence_indices(long, 0, 20) != read_sequence_indices(short, 0, 20)
     with pytest.raises(CheckpointError, match=r"budget.* 30 .*run.* 20 .*checkpoint"):
         long.check_state(short.state_dict(4))
 
@@ -97,7 +101,7 @@ def test_loaders_reject_each_others_state(cache: TokenCache) -> None:
         context_length=CONTEXT_LENGTH,
         group_size=2,
         seed=3,
-        total_blocks=1,
+        total_sequences=1,
         device=CPU,
         prefetch=False,
     )
@@ -109,6 +113,6 @@ def test_loaders_reject_each_others_state(cache: TokenCache) -> None:
 
 def test_excessive_budget_error_suggests_sufficient_tokens(cache: TokenCache) -> None:
     data = markov(cache, loader="v1", shuffle_group_size=None, buffer_size_mib=1, prefetch=False)
-    build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=BLOCKS, device=CPU).close()
+    build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_sequences=SEQUENCES, device=CPU).close()
     with pytest.raises(DataError, match=r"31 sequences .* 30\..*data\.train_tokens=4063233"):
-        build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=31, device=CPU)
+        build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_sequences=31, device=CPU)

@@ -12,13 +12,13 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.batch import split_among_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
-from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.loader import SequenceStream, build_stream
 from llama_c4.data.loading.shuffle_order import count_required_tokens
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS, markov, write_cache
 
 SEED = 3
-BLOCKS = 32
-"""Blocks per pass over the small cache: 129 tokens in blocks of 4 targets."""
+SEQUENCES = 32
+"""Sequences per pass over the small cache: 129 tokens in sequences of 4 targets."""
 V1 = {"loader": "v1", "shuffle_group_size": None, "buffer_size_mib": 1, "prefetch": False}
 
 
@@ -30,15 +30,15 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
     return write_cache(folder, train=tokens, vocab_size=TRAIN_TOKENS, complete=True)
 
 
-def open_stream(cache: TokenCache, total_blocks: int, **data: object) -> BlockStream:
+def open_stream(cache: TokenCache, total_sequences: int, **data: object) -> SequenceStream:
     settings = markov(cache, **data)
     device = torch.device("cpu")
     return build_stream(
-        settings, cache, context_length=CONTEXT_LENGTH, seed=SEED, total_blocks=total_blocks, device=device
+        settings, cache, context_length=CONTEXT_LENGTH, seed=SEED, total_sequences=total_sequences, device=device
     )
 
 
-def read_block_indices(stream: BlockStream, first: int, count: int) -> list[int]:
+def read_sequence_indices(stream: SequenceStream, first: int, count: int) -> list[int]:
     return (stream.batch(first, count).tokens[:, 0] // CONTEXT_LENGTH).tolist()
 
 
@@ -48,22 +48,22 @@ def shuffled(items: list[int], *entropy: int) -> list[int]:
 
 def expected_v2(k: int) -> list[int]:
     """Compute the reference order of pass k: groups of two shards in file order, each shuffled."""
-    groups = [[b for b in range(BLOCKS) if b * CONTEXT_LENGTH // (2 * SHARD_TOKENS) == g] for g in range(6)]
-    return [block for g, group in enumerate(groups) for block in shuffled(group, SEED, 1, g, *([k] if k else []))]
+    groups = [[b for b in range(SEQUENCES) if b * CONTEXT_LENGTH // (2 * SHARD_TOKENS) == g] for g in range(6)]
+    return [sequence for g, group in enumerate(groups) for sequence in shuffled(group, SEED, 1, g, *([k] if k else []))]
 
 
 @pytest.mark.parametrize("prefetch", [True, False])
 def test_v2_reshuffles_each_group_in_every_pass(cache: TokenCache, prefetch: bool) -> None:
     stream = open_stream(cache, 80, passes=3, prefetch=prefetch)
-    actual = [block for first in range(0, 80, 5) for block in read_block_indices(stream, first, 5)]
+    actual = [sequence for first in range(0, 80, 5) for sequence in read_sequence_indices(stream, first, 5)]
     assert actual == [*expected_v2(0), *expected_v2(1), *expected_v2(2)][:80]
     assert len({tuple(expected_v2(k)) for k in range(3)}) == 3
 
 
-def test_v1_reshuffles_ranges_and_blocks_in_every_pass(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("llama_c4.data.loading.shuffle_order.MIB", 2 * 10 * CONTEXT_LENGTH)  # ranges of ten blocks
-    actual = read_block_indices(open_stream(cache, 80, passes=3, **V1), 0, 80)
-    ranges = [list(range(first, min(first + 10, BLOCKS))) for first in range(0, BLOCKS, 10)]
+def test_v1_reshuffles_ranges_and_sequences_in_every_pass(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llama_c4.data.loading.shuffle_order.MIB", 2 * 10 * CONTEXT_LENGTH)  # ranges of ten sequences
+    actual = read_sequence_indices(open_stream(cache, 80, passes=3, **V1), 0, 80)
+    ranges = [list(range(first, min(first + 10, SEQUENCES))) for first in range(0, SEQUENCES, 10)]
     expected = []
     for k in range(3):
         pass_key = [k] if k else []
@@ -75,24 +75,24 @@ def test_v1_reshuffles_ranges_and_blocks_in_every_pass(cache: TokenCache, monkey
 @pytest.mark.parametrize("loader", [{}, V1], ids=["v2", "v1"])
 def test_resume_from_any_position(cache: TokenCache, loader: dict[str, object]) -> None:
     whole = open_stream(cache, 80, passes=3, **loader)
-    expected = read_block_indices(whole, 0, 80)
+    expected = read_sequence_indices(whole, 0, 80)
     for cursor in (1, 31, 32, 33, 70):
         resumed = open_stream(cache, 80, passes=3, **loader)
         resumed.check_state(whole.state_dict(cursor))
-        assert read_block_indices(resumed, cursor, 80 - cursor) == expected[cursor:]
+        assert read_sequence_indices(resumed, cursor, 80 - cursor) == expected[cursor:]
 
 
 @pytest.mark.parametrize("loader", [{}, V1], ids=["v2", "v1"])
 def test_extra_passes_do_not_change_the_first_pass(cache: TokenCache, loader: dict[str, object]) -> None:
     once, thrice = (open_stream(cache, 20, passes=passes, **loader) for passes in (1, 3))
-    assert read_block_indices(once, 0, 20) == read_block_indices(thrice, 0, 20)
+    assert read_sequence_indices(once, 0, 20) == read_sequence_indices(thrice, 0, 20)
     assert "pass_blocks" not in once.state_dict(0)
 
 
 def test_single_pass_run_can_be_extended_to_several_passes(cache: TokenCache) -> None:
-    once, thrice = open_stream(cache, BLOCKS), open_stream(cache, 96, passes=3)
-    thrice.check_state(once.state_dict(BLOCKS))
-    assert read_block_indices(thrice, 0, BLOCKS) == read_block_indices(once, 0, BLOCKS)
+    once, thrice = open_stream(cache, SEQUENCES), open_stream(cache, 96, passes=3)
+    thrice.check_state(once.state_dict(SEQUENCES))
+    assert read_sequence_indices(thrice, 0, SEQUENCES) == read_sequence_indices(once, 0, SEQUENCES)
     open_stream(cache, 128, passes=4).check_state(thrice.state_dict(96))
 
 
@@ -103,12 +103,12 @@ def test_resume_on_an_extended_cache_keeps_the_pass_length(loader: dict[str, obj
     ancestors = ((small.identity, TRAIN_TOKENS),)
     grown = write_cache(tmp_path / "cache", train=tokens, vocab_size=300, ancestors=ancestors, complete=True)
     original = open_stream(small, 80, passes=3, **loader)
-    expected = read_block_indices(original, 0, 80)
+    expected = read_sequence_indices(original, 0, 80)
     state = original.state_dict(33)
     for _ in range(2):  # the second time from a state of the grown cache
         resumed = open_stream(grown, 80, passes=3, **loader)
         resumed.check_state(state)
-        assert read_block_indices(resumed, 33, 47) == expected[33:]
+        assert read_sequence_indices(resumed, 33, 47) == expected[33:]
         state = resumed.state_dict(33)
     if not loader:
         with pytest.raises(CheckpointError, match=r"data\.passes=5\b"):
@@ -120,8 +120,8 @@ def test_workers_share_every_pass(cache: TokenCache) -> None:
     stream = open_stream(cache, 96, passes=3)
     rows = split_among_workers(stream.batch(28, 8), 2)
     first = (rows.tokens[:, :, 0] // CONTEXT_LENGTH).tolist()
-    blocks = read_block_indices(stream, 28, 8)
-    assert first == [blocks[0::2], blocks[1::2]]
+    sequences = read_sequence_indices(stream, 28, 8)
+    assert first == [sequences[0::2], sequences[1::2]]
 
 
 @pytest.mark.parametrize("needed", [33, 64, 65, 1000])
@@ -130,7 +130,7 @@ def test_exhausted_corpus_error_suggests_the_minimum_passes(cache: TokenCache, n
     text = type(
         "Text", (), {**vars(data), "name": "c4_files", "longest_document": None}
     )()  # for a Markov source, the hint is a longer chain instead
-    error = find_capacity_error(cache, text, needed_blocks=needed, context_length=CONTEXT_LENGTH)
+    error = find_capacity_error(cache, text, needed_sequences=needed, context_length=CONTEXT_LENGTH)
     assert error is not None
     passes = int(error.split("set data.passes=")[1].split()[0])
     open_stream(cache, needed, passes=passes).close()
@@ -140,7 +140,7 @@ def test_exhausted_corpus_error_suggests_the_minimum_passes(cache: TokenCache, n
 
 def test_two_passes_need_half_of_the_tokens(cache: TokenCache) -> None:
     needed = [
-        count_required_tokens(markov(cache, passes=passes, **V1), total_blocks=21, context_length=4)
+        count_required_tokens(markov(cache, passes=passes, **V1), total_sequences=21, context_length=4)
         for passes in (1, 2, 3)
     ]
     assert needed == [85, 45, 29]

@@ -37,19 +37,19 @@ def group_order(
 
 
 def stream(order: GroupOrder | RangeOrder) -> list[int]:
-    """List the block at every position, querying each position separately."""
-    blocks = []
+    """List the sequence at every position, querying each position separately."""
+    sequences = []
     for position in range(order.capacity):
         span = order.span(order.find_span(position))
-        blocks.append(span.first_block + int(order.rows(span)[position - span.first_position]))
-    return blocks
+        sequences.append(span.first_sequence + int(order.rows(span)[position - span.first_position]))
+    return sequences
 
 
 def expected_groups(num_tokens: int, shard_tokens: int, group_size: int, context_length: int) -> dict[int, list[int]]:
-    """Group → blocks, from the definition: group of the first token, and the aligned look-ahead must exist."""
+    """Group → sequences, from the definition: group of the first token, and the aligned look-ahead must exist."""
     groups: dict[int, list[int]] = {}
-    for block in range(num_tokens // context_length + 1):
-        groups.setdefault(block * context_length // (group_size * shard_tokens), []).append(block)
+    for sequence in range(num_tokens // context_length + 1):
+        groups.setdefault(sequence * context_length // (group_size * shard_tokens), []).append(sequence)
     usable = {}
     for group in sorted(groups):
         lookahead = math.ceil((group + 1) * group_size * shard_tokens / context_length) * context_length
@@ -73,15 +73,15 @@ sizes = st.fixed_dictionaries(
 def test_v2_stream_is_the_seeded_permutation_of_each_group_in_file_order(sizes: dict[str, int], seed: int) -> None:
     order = group_order(**sizes, seed=seed)
     expected = []
-    for group, blocks in expected_groups(**sizes).items():
-        permutation = np.random.default_rng(np.random.SeedSequence([seed, 1, group])).permutation(len(blocks))
-        expected += [blocks[row] for row in permutation]
+    for group, sequences in expected_groups(**sizes).items():
+        permutation = np.random.default_rng(np.random.SeedSequence([seed, 1, group])).permutation(len(sequences))
+        expected += [sequences[row] for row in permutation]
     assert stream(order) == expected
 
 
 @settings(max_examples=60, deadline=None)
 @given(sizes)
-def test_v2_uses_every_full_block_of_an_exhausted_source(sizes: dict[str, int]) -> None:
+def test_v2_uses_every_full_sequence_of_an_exhausted_source(sizes: dict[str, int]) -> None:
     order = group_order(**sizes, complete=True)
     assert sorted(stream(order)) == list(range(max(sizes["num_tokens"] - 1, 0) // sizes["context_length"]))
     unfinished = group_order(**sizes)
@@ -100,12 +100,12 @@ def test_v2_rejects_an_incomplete_last_group_and_keeps_the_earlier_ones() -> Non
     order = group_order()  # 6 groups of 22 tokens, of which the last has 19
     assert order.num_spans == 5
     assert order.capacity == 28
-    assert [order.span(index).num_blocks for index in range(5)] == [6, 5, 6, 5, 6]
+    assert [order.span(index).num_sequences for index in range(5)] == [6, 5, 6, 5, 6]
 
 
 @pytest.mark.parametrize(("num_tokens", "capacity"), [(24, 0), (25, 6), (44, 6), (45, 11)])
 def test_v2_group_needs_its_aligned_look_ahead_token(num_tokens: int, capacity: int) -> None:
-    # Group 0 is tokens 0 to 21: its last block starts at 20 and looks ahead to token 24. Group 1 looks ahead to 44.
+    # Group 0 is tokens 0 to 21: its last sequence starts at 20 and looks ahead to token 24. Group 1 looks ahead to 44.
     assert group_order(num_tokens).capacity == capacity
 
 
@@ -135,32 +135,32 @@ def test_group_size_must_be_a_positive_integer(group_size: object) -> None:
         group_order(group_size=group_size)  # type: ignore[arg-type]
 
 
-def range_order(total_blocks: int, *, context_length: int, seed: int | None = 5) -> RangeOrder:
-    return RangeOrder(total_blocks, buffer_size_mib=1, context_length=context_length, seed=seed)
+def range_order(total_sequences: int, *, context_length: int, seed: int | None = 5) -> RangeOrder:
+    return RangeOrder(total_sequences, buffer_size_mib=1, context_length=context_length, seed=seed)
 
 
 @settings(max_examples=20, deadline=None)
 @given(st.integers(1, 70), st.integers(0, 2**32))
-def test_v1_shuffles_ranges_globally_and_rows_inside(total_blocks: int, seed: int) -> None:
-    context_length = 65_536  # 1 MiB is 8 blocks of 65,536 uint16 tokens
-    ranges = [list(range(at, min(at + 8, total_blocks))) for at in range(0, total_blocks, 8)]
+def test_v1_shuffles_ranges_globally_and_rows_inside(total_sequences: int, seed: int) -> None:
+    context_length = 65_536  # 1 MiB is 8 sequences of 65,536 uint16 tokens
+    ranges = [list(range(at, min(at + 8, total_sequences))) for at in range(0, total_sequences, 8)]
     expected = []
     for r in np.random.default_rng(np.random.SeedSequence([seed, 0])).permutation(len(ranges)):
         rows = np.random.default_rng(np.random.SeedSequence([seed, 1, int(r)])).permutation(len(ranges[r]))
         expected += [ranges[r][row] for row in rows]
-    order = range_order(total_blocks, context_length=context_length, seed=seed)
+    order = range_order(total_sequences, context_length=context_length, seed=seed)
     assert stream(order) == expected
-    assert sorted(expected) == list(range(total_blocks))
+    assert sorted(expected) == list(range(total_sequences))
 
 
-def test_v1_range_of_64_mib_is_32768_blocks_of_1024() -> None:
+def test_v1_range_of_64_mib_is_32768_sequences_of_1024() -> None:
     order = RangeOrder(100_000, buffer_size_mib=64, context_length=1024, seed=0)
-    assert order.range_blocks == 32_768
-    assert sorted(order.span(index).num_blocks for index in range(order.num_spans)) == [1696, 32_768, 32_768, 32_768]
+    assert order.range_sequences == 32_768
+    assert sorted(order.span(index).num_sequences for index in range(order.num_spans)) == [1696, 32_768, 32_768, 32_768]
 
 
-def test_v1_range_holds_at_least_one_block() -> None:
-    assert range_order(3, context_length=1 << 20).range_blocks == 1
+def test_v1_range_holds_at_least_one_sequence() -> None:
+    assert range_order(3, context_length=1 << 20).range_sequences == 1
 
 
 def test_v1_order_depends_on_the_budget() -> None:

@@ -10,13 +10,13 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.loader import SequenceStream, build_stream
 from llama_c4.data.loading.sharding import SeparateStreams, SharedStream, SplitStream
 from llama_c4.training_plan import TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, markov, reader_threads, write_cache
 
-# 28 blocks out of shuffle groups of 5 or 6, in updates of 8: neither groups nor epochs end where an update does.
-PLAN = TrainingPlan(context_length=CONTEXT_LENGTH, batch_blocks=8, boundaries=(12, 24, 28))
+# 28 sequences out of shuffle groups of 5 or 6, in updates of 8: neither groups nor epochs end where an update does.
+PLAN = TrainingPlan(context_length=CONTEXT_LENGTH, batch_sequences=8, boundaries=(12, 24, 28))
 LOADERS = {"v2": {}, "v1": {"loader": "v1", "shuffle_group_size": None, "buffer_size_mib": 1, "prefetch": False}}
 
 
@@ -25,24 +25,24 @@ def cache(tmp_path: Path) -> TokenCache:
     return write_cache(tmp_path / "cache")
 
 
-def plain(cache: TokenCache, *, seed: int = 42, loader: str = "v2") -> BlockStream:
+def plain(cache: TokenCache, *, seed: int = 42, loader: str = "v2") -> SequenceStream:
     return build_stream(
         markov(cache, **LOADERS[loader]),
         cache,
         context_length=CONTEXT_LENGTH,
         seed=seed,
-        total_blocks=PLAN.total_blocks,
+        total_sequences=PLAN.total_sequences,
         device=torch.device("cpu"),
     )
 
 
-def read(stream: BlockStream, *, start: int = 0, micro_batch: int = 8) -> Tensor:
-    """Read the plan's micro-steps from `start`, as training does. Returns inputs and targets, [N, blocks, 2·T]."""
+def read(stream: SequenceStream, *, start: int = 0, micro_batch: int = 8) -> Tensor:
+    """Read the plan's micro-steps from `start`, as training does. Returns inputs and targets, [N, sequences, 2·T]."""
     parts = []
     for update in map(PLAN.update, range(PLAN.num_updates)):
-        position = max(update.first_block, start)
-        while position < update.end_block:
-            count = min(micro_batch, update.end_block - position)
+        position = max(update.first_sequence, start)
+        while position < update.end_sequence:
+            count = min(micro_batch, update.end_sequence - position)
             batch = stream.batch(position, count)
             assert batch.num_targets == batch.targets.numel() and batch.tokens.is_contiguous()
             parts.append(torch.cat((batch.tokens, batch.targets), dim=-1))
@@ -53,7 +53,9 @@ def read(stream: BlockStream, *, start: int = 0, micro_batch: int = 8) -> Tensor
 
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_workers_read_blocks_round_robin_across_groups_and_epochs(workers: int, loader: str, cache: TokenCache) -> None:
+def test_workers_read_sequences_round_robin_across_groups_and_epochs(
+    workers: int, loader: str, cache: TokenCache
+) -> None:
     stream = read(plain(cache, loader=loader))
     per_worker = read(SplitStream(plain(cache, loader=loader), workers))
     assert per_worker.shape[:2] == (workers, 28 // workers)
@@ -64,7 +66,7 @@ def test_workers_read_blocks_round_robin_across_groups_and_epochs(workers: int, 
 def test_workers_partition_the_stream(cache: TokenCache) -> None:
     stream, per_worker = read(plain(cache)), read(SplitStream(plain(cache), 4))
     rows = [tuple(row.tolist()) for row in per_worker.flatten(0, 1)]
-    assert len(set(rows)) == 28  # random tokens: a block that is read twice would show
+    assert len(set(rows)) == 28  # random tokens: a sequence that is read twice would show
     assert sorted(rows) == sorted(tuple(row.tolist()) for row in stream)
     assert torch.equal(per_worker, read(SplitStream(plain(cache), 4)))
     assert not torch.equal(per_worker, read(SplitStream(plain(cache, seed=43), 4)))

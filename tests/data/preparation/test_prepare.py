@@ -313,7 +313,7 @@ def test_early_failure_leaves_no_working_folder(data: C4FilesConfig) -> None:
     assert not Path(data.cache_dir + ".partial").exists()
 
 
-def test_cache_smaller_than_one_block_is_rejected(tmp_path: Path) -> None:
+def test_cache_smaller_than_one_sequence_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"too few .*model.context_length=100000"):
         prepare(
             write_corpus(tmp_path),

@@ -43,9 +43,9 @@ def measured_engine(config: DynamicsConfig, run_dir: Path) -> tuple[SyncEngine, 
 def update(engine: SyncEngine, index: int) -> Progress:
     """Train one update and return the resulting progress."""
     planned = PLAN.update(index)
-    engine.accumulate(TinyStream().batch(planned.first_block, planned.num_blocks), planned)
+    engine.accumulate(TinyStream().batch(planned.first_sequence, planned.num_sequences), planned)
     engine.apply(0.01, planned)
-    return Progress(update=planned.number, sequences=planned.end_block, observed=index)
+    return Progress(update=planned.number, sequences=planned.end_sequence, observed=index)
 
 
 def live_bytes() -> int:

@@ -18,7 +18,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import AdamWConfig, RunConfig
 from llama_c4.data.batch import Batch
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import load_probe_set, save_probe_set
 from llama_c4.run.build import build_run_model, build_training_stream
@@ -54,7 +54,7 @@ class Reference:
         self.model = build_run_model(compose_config([*overrides, "runtime.attention=reference"]), runtime)
         self.model.load_state_dict(dict(self.stored.weights))
         self.updates = [plan.update(i) for i in range(plan.num_updates) if plan.update(i).epoch == 1]
-        self.batches = [stream.batch(u.first_block, u.num_blocks) for u in self.updates]
+        self.batches = [stream.batch(u.first_sequence, u.num_sequences) for u in self.updates]
         self.tokens = torch.cat([b.tokens.flatten(0, -2) for b in self.batches])
         self.targets = torch.cat([b.targets.flatten(0, -2) for b in self.batches])
 
@@ -161,7 +161,7 @@ def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: l
     )
     # The probe set is 4 evenly spaced blocks of the 140 training blocks.
     indices = np.arange(4) * 140 // 4
-    batch = read_blocks(open_run_cache(config).train, indices, context_length=16, device=torch.device("cpu"))
+    batch = read_sequences(open_run_cache(config).train, indices, context_length=16, device=torch.device("cpu"))
     reference.tokens, reference.targets = batch.tokens, batch.targets
     hessian = reference.hessian()
     values = torch.linalg.eigvalsh(hessian).tolist()
@@ -307,9 +307,9 @@ def test_unseen_epoch_starts_after_all_shards_read_in_training(overrides: list[s
     options: dict[str, Any] = {"worker": None, "num_updates": None, "device": torch.device("cpu")}
     epoch = open_epoch(config, cache, name="unseen", **options)
     # 140 blocks of 16 targets end in the third group of two shards with 512 tokens each, which ends with block 192.
-    unread = read_blocks(cache.train, range(192, 256), context_length=16, device=torch.device("cpu"))
+    unread = read_sequences(cache.train, range(192, 256), context_length=16, device=torch.device("cpu"))
     unread_rows = {tuple(row) for row in unread.tokens.tolist()}
-    rows = [tuple(row) for batch in epoch.iter_blocks(8) for row in batch.tokens.tolist()]
+    rows = [tuple(row) for batch in epoch.iter_sequences(8) for row in batch.tokens.tolist()]
     assert len(rows) == 35 and len(set(rows)) == 35 and set(rows) <= unread_rows
     assert rows == [
         tuple(row) for i in range(epoch.num_batches) for b in epoch.batch(i, 3) for row in b.tokens.tolist()

@@ -151,7 +151,7 @@ def test_progress_bar_and_log_show_the_loss_of_active_workers(micro_cache: Path,
     line = render_bar(
         width=160,
         targets=576,
-        plan=TrainingPlan(16, batch_blocks=2, boundaries=(9, 18, 27, 36)),
+        plan=TrainingPlan(16, batch_sequences=2, boundaries=(9, 18, 27, 36)),
         train=train,
         validation=validation,
         phase="training",

@@ -69,7 +69,7 @@ def read_run(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:
 def test_experiment_has_the_published_size_and_schedule(size: int, parameters: int, updates: int) -> None:
     config = compose_config([f"experiment=llama_{size}m_c4"])
     plan = build_run_plan(config)
-    assert (num_parameters(config.model), plan.num_updates, plan.batch_blocks) == (parameters, updates, 512)
+    assert (num_parameters(config.model), plan.num_updates, plan.batch_sequences) == (parameters, updates, 512)
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for step in (0, 1, updates // 10 - 1, updates // 10, updates // 2, updates - 1):
         assert get_lr(plan.update(step)) == pytest.approx(0.001 * compute_multiplier(step, updates), rel=1e-12)

@@ -179,10 +179,10 @@ def test_suggested_budget_fits_a_small_corpus(texts: Path, capsys: pytest.Captur
     assert main(["prepare", "model=tiny", "training.tokens_per_parameter=20", *TEXTS, CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)
     work = open_run_inputs(compose_config(overrides), overrides)
-    blocks = work.cache.train.num_blocks(256)
+    blocks = work.cache.train.num_sequences(256)
     recipe = ["training.batch_tokens=256", "lr_schedule.warmup_fraction=0.05"]
     assert overrides == ["model=tiny", CACHE_DIR, f"training.total_tokens={blocks * 256}", *recipe]
-    assert work.plan.total_blocks == blocks
+    assert work.plan.total_sequences == blocks
 
 
 @pytest.mark.slow
@@ -205,7 +205,7 @@ def test_hydra_flags_show_settings_read_from_the_cache(texts: Path, capsys: pyte
 def test_loader_v1_is_suggested_for_less_than_one_shard_group(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", *SIZE, *TEXTS, "data.train_tokens=3000", CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)
-    assert "loader=v1" in overrides and open_run_inputs(compose_config(overrides), overrides).plan.total_blocks
+    assert "loader=v1" in overrides and open_run_inputs(compose_config(overrides), overrides).plan.total_sequences
     with pytest.raises(DataError, match="loader=v1"):
         open_run_inputs(compose_config(usual := [*SIZE, CACHE_DIR, "training.total_tokens=1024"]), usual)
 

@@ -19,7 +19,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
-from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.run.build import build_run_model
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
@@ -58,7 +58,7 @@ def test_first_update_matches_one_pass_over_the_whole_set(micro: list[str], tmp_
     first = next(row for row in records(folder) if row["kind"] == "train")
     runtime = build_runtime(config.runtime)
     model = build_run_model(config, runtime)
-    batch = read_blocks(
+    batch = read_sequences(
         open_run_cache(config).train,
         np.arange(560 // config.model.context_length),
         context_length=config.model.context_length,
@@ -205,7 +205,7 @@ def test_demo_corpus_is_large_enough_for_the_controls(demo_cache: Path) -> None:
         config = compose_config(["experiment=full_batch", *overrides])
         length = config.model.context_length
         return find_capacity_error(
-            cache, config.data, needed_blocks=build_run_plan(config).total_blocks, context_length=length
+            cache, config.data, needed_sequences=build_run_plan(config).total_sequences, context_length=length
         )
 
     assert [name for name in group_choices()["control"] if capacity_error(f"control={name}")] == ["fresh_10x"]

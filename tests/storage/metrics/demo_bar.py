@@ -11,7 +11,7 @@ from llama_c4.training_plan import TrainingPlan
 
 UPDATES, EPOCH = 60, 20
 TARGETS = 6_801_408
-PLAN = TrainingPlan(context_length=TARGETS, batch_blocks=1, boundaries=tuple(range(EPOCH, UPDATES + 1, EPOCH)))
+PLAN = TrainingPlan(context_length=TARGETS, batch_sequences=1, boundaries=tuple(range(EPOCH, UPDATES + 1, EPOCH)))
 
 
 def show(display: Any, seconds: float) -> None:

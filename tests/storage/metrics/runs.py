@@ -38,8 +38,8 @@ def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> Ou
     )
 
 
-def update_at(index: int, *, num_blocks: int = 4) -> Update:
-    return Update(index, 4 * index, num_blocks, epoch=index // 10 + 1, ends_epoch=index % 10 == 9, context_length=16)
+def update_at(index: int, *, num_sequences: int = 4) -> Update:
+    return Update(index, 4 * index, num_sequences, epoch=index // 10 + 1, ends_epoch=index % 10 == 9, context_length=16)
 
 
 class Clock:

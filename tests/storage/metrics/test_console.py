@@ -39,7 +39,7 @@ from tests.processes import shown_on
 from .runs import Clock, validation
 
 ROOT = Path(__file__).resolve().parents[3]
-PLAN = TrainingPlan(1024, batch_blocks=128, boundaries=tuple(-(-k * 398_507 // 40) for k in range(1, 41)))
+PLAN = TrainingPlan(1024, batch_sequences=128, boundaries=tuple(-(-k * 398_507 // 40) for k in range(1, 41)))
 
 
 def train(**changes: Any) -> dict[str, Any]:
@@ -332,7 +332,7 @@ CHATTY = """
 import sys
 from llama_c4.storage.metrics.console import build_display
 from llama_c4.training_plan import TrainingPlan
-display = build_display(sys.argv[1], stream=sys.stdout, plan=TrainingPlan(10, batch_blocks=1, boundaries=(9,)))
+display = build_display(sys.argv[1], stream=sys.stdout, plan=TrainingPlan(10, batch_sequences=1, boundaries=(9,)))
 for _ in range(3000):
     display.message("x" * 70)
 display.close(0)

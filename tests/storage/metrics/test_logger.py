@@ -48,8 +48,8 @@ def test_record_is_written_after_every_window_and_the_last_update(path: Path, lo
 
 def test_the_loss_of_a_window_is_the_mean_over_its_targets(path: Path) -> None:
     run = MiniLogger(path, log_every=2)
-    for index, (loss, num_blocks) in enumerate(((4.0, 4), (1.0, 1))):  # the second update is a shortened one
-        update = update_at(index, num_blocks=num_blocks)
+    for index, (loss, num_sequences) in enumerate(((4.0, 4), (1.0, 1))):  # the second update is a shortened one
+        update = update_at(index, num_sequences=num_sequences)
         run.progress.finish(update)
         run.logger.log_update(run.progress, update, outcome(loss, 2.0 + index, clipped=index == 0), lr=0.5)
     (record,) = rows(path)

@@ -14,14 +14,14 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.runtime.device_and_precision import Precision
 from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.trainer.evaluation.probe import ForwardConsistencyProbe, ForwardPasses
-from llama_c4.trainer.evaluation.validation import evaluate_blocks
+from llama_c4.trainer.evaluation.validation import evaluate_sequences
 from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, write_cache
 from tests.tiny_llama import tiny_llama
 from tests.trainer.evaluation.tiny import TinyModel, runtime
 
-PLAN = TrainingPlan(context_length=CONTEXT_LENGTH, batch_blocks=4, boundaries=(6, 12, 17))
-BLOCKS = np.array([1, 3, 6])
+PLAN = TrainingPlan(context_length=CONTEXT_LENGTH, batch_sequences=4, boundaries=(6, 12, 17))
+SEQUENCES = np.array([1, 3, 6])
 
 
 @pytest.fixture
@@ -30,9 +30,9 @@ def cache(tmp_path: Path) -> TokenCache:
 
 
 def passes(cache: TokenCache, precision: Precision = "float32") -> ForwardPasses:
-    """Build the passes for a micro-batch of six sequences, which contains every block twice."""
+    """Build the passes for a micro-batch of six sequences, which contains every sequence twice."""
     shape = (6, CONTEXT_LENGTH)
-    return ForwardPasses(cache.validation, BLOCKS, micro_batch_shape=shape, runtime=runtime(precision))
+    return ForwardPasses(cache.validation, SEQUENCES, micro_batch_shape=shape, runtime=runtime(precision))
 
 
 def run_probe(model: nn.Module, cache: TokenCache, tolerance: float) -> tuple[dict[str, float], list[str]]:
@@ -42,10 +42,10 @@ def run_probe(model: nn.Module, cache: TokenCache, tolerance: float) -> tuple[di
     return probe.measure(engine, Progress(update=2, sequences=6)), messages
 
 
-def test_all_passes_of_a_float32_model_give_the_loss_of_its_blocks(cache: TokenCache) -> None:
+def test_all_passes_of_a_float32_model_give_the_loss_of_its_sequences(cache: TokenCache) -> None:
     model = tiny_llama(dtype=torch.float32, attention="auto", loss="chunked")
-    direct = evaluate_blocks(
-        model, cache.validation, BLOCKS, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
+    direct = evaluate_sequences(
+        model, cache.validation, SEQUENCES, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
     losses = passes(cache).compute_losses(model)
     assert losses == pytest.approx(dict.fromkeys(("training", "evaluation", "full_precision"), direct.loss), rel=1e-6)

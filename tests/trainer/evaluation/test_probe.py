@@ -15,12 +15,12 @@ from llama_c4.config.errors import DataError, TrainingError
 from llama_c4.config.schema import EvaluationConfig
 from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.trainer.evaluation.probe import SubsetProbe, TrainingSampleProbe, run_final_validation
-from llama_c4.trainer.evaluation.validation import Validator, evaluate_blocks
+from llama_c4.trainer.evaluation.validation import Validator, evaluate_sequences
 from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, small_tokens, write_cache
 from tests.trainer.evaluation.tiny import TinyModel, runtime
 
-PLAN = TrainingPlan(context_length=CONTEXT_LENGTH, batch_blocks=4, boundaries=(6, 12, 17))
+PLAN = TrainingPlan(context_length=CONTEXT_LENGTH, batch_sequences=4, boundaries=(6, 12, 17))
 
 
 @pytest.fixture
@@ -63,18 +63,18 @@ class Engine:
         return self.model
 
 
-def test_subset_has_only_full_blocks_and_full_split_includes_the_remainder(cache: TokenCache) -> None:
+def test_subset_has_only_full_sequences_and_full_split_includes_the_remainder(cache: TokenCache) -> None:
     model = TinyModel()
     subset, full = validator(cache).evaluate_subset(model), validator(cache).evaluate_full_split(model)
-    assert (subset.num_blocks, subset.num_targets) == (7, 28)
-    assert (full.num_blocks, full.num_targets) == (8, 29)
+    assert (subset.num_sequences, subset.num_targets) == (7, 28)
+    assert (full.num_sequences, full.num_targets) == (8, 29)
 
 
-def test_subset_equals_the_direct_loss_of_its_blocks(cache: TokenCache) -> None:
+def test_subset_equals_the_direct_loss_of_its_sequences(cache: TokenCache) -> None:
     model, small = TinyModel(), validator(cache, subset_blocks=4)
     indices = small.subset_indices.tolist()
     assert len(set(indices)) == 4
-    direct = evaluate_blocks(
+    direct = evaluate_sequences(
         model, cache.validation, indices, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
     assert small.evaluate_subset(model) == direct
@@ -96,7 +96,7 @@ def test_subset_is_read_once_and_cached(cache: TokenCache, monkeypatch: pytest.M
     assert starts == scan
 
 
-def test_validation_split_shorter_than_a_block_is_rejected(tmp_path: Path) -> None:
+def test_validation_split_shorter_than_a_sequence_is_rejected(tmp_path: Path) -> None:
     short = write_cache(tmp_path / "short", validation=small_tokens(CONTEXT_LENGTH))
     with pytest.raises(DataError, match=r"validation split has 4 tokens.*model\.context_length=4.*validation_tokens"):
         validator(short)
@@ -116,8 +116,8 @@ def test_only_batches_of_the_full_size_run_compiled(cache: TokenCache, monkeypat
 
     monkeypatch.setattr(torch, "compile", counting)
     model, both = TinyModel(), validator(cache, compile_mode="default")
-    both.evaluate_subset(model)  # 3 + 3 + 1 blocks
-    both.evaluate_full_split(model)  # 3 + 3 + 2 blocks
+    both.evaluate_subset(model)  # 3 + 3 + 1 sequences
+    both.evaluate_full_split(model)  # 3 + 3 + 2 sequences
     both.evaluate_subset(model)
     assert modes == ["default"]
     assert shapes == [(3, 4)] * 6
@@ -143,35 +143,35 @@ def test_probe_is_due_at_epoch_ends_and_records_its_position(cache: TokenCache) 
     }
 
 
-def test_the_training_sample_is_measured_at_epoch_ends_over_blocks_spread_evenly(cache: TokenCache) -> None:
+def test_the_training_sample_is_measured_at_epoch_ends_over_sequences_spread_evenly(cache: TokenCache) -> None:
     model = TinyModel()
-    # The cache has 32 blocks. The first 20 are sampled at the midpoints of 5 intervals of 4.
+    # The cache has 32 sequences. The first 20 are sampled at the midpoints of 5 intervals of 4.
     sampled = validator(cache, subset_blocks=5, sampled_train_tokens=20 * CONTEXT_LENGTH + 1)
     probe = TrainingSampleProbe(sampled, PLAN)
     assert [probe.should_measure(PLAN.update(i)) for i in range(3)] == [False, True, False]
     record = probe.measure(Engine(model), Progress(update=4, sequences=12))
-    direct = evaluate_blocks(
+    direct = evaluate_sequences(
         model, cache.train, [2, 6, 10, 14, 18], context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
     assert (record["kind"], record["targets"], record["num_blocks"]) == ("training_sample", 48, 5)
     assert record["loss"] == direct.loss
 
 
-def test_sample_blocks_sets_the_training_sample_size(cache: TokenCache) -> None:
+def test_sample_sequences_sets_the_training_sample_size(cache: TokenCache) -> None:
     model, sampled = TinyModel(), validator(cache, sampled_train_tokens=20 * CONTEXT_LENGTH, sample_blocks=7)
-    blocks = [0, 2, 5, 8, 11, 14, 17]  # floor(20 i / 7)
-    expected = evaluate_blocks(
-        model, cache.train, blocks, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
+    sequences = [0, 2, 5, 8, 11, 14, 17]  # floor(20 i / 7)
+    expected = evaluate_sequences(
+        model, cache.train, sequences, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
     assert sampled.evaluate_training_sample(model) == expected
-    assert validator(cache, sampled_train_tokens=8, sample_blocks=7).evaluate_training_sample(model).num_blocks == 2
+    assert validator(cache, sampled_train_tokens=8, sample_blocks=7).evaluate_training_sample(model).num_sequences == 2
 
 
 def test_validation_context_can_be_longer_than_the_training_context(cache: TokenCache) -> None:
     model, longer = TinyModel(), validator(cache, context_length=12, sampled_train_tokens=40)
-    assert (longer.evaluate_subset(model).num_blocks, longer.evaluate_subset(model).num_targets) == (2, 24)
+    assert (longer.evaluate_subset(model).num_sequences, longer.evaluate_subset(model).num_targets) == (2, 24)
     full = longer.evaluate_full_split(model)  # the remainder of 5 targets is padded
-    assert (full.num_blocks, full.num_targets) == (3, 29)
+    assert (full.num_sequences, full.num_targets) == (3, 29)
     assert full.loss == pytest.approx(validator(cache).evaluate_full_split(model).loss, abs=1e-6)
     assert longer.evaluate_training_sample(model) == validator(cache, sampled_train_tokens=40).evaluate_training_sample(
         model
@@ -182,7 +182,7 @@ def test_validation_context_can_be_longer_than_the_training_context(cache: Token
 
 def test_training_sample_is_exempt_from_the_entropy_floor(tmp_path: Path) -> None:
     high = write_cache(tmp_path / "high", entropy_floor=1e6)
-    assert validator(high, sampled_train_tokens=40).evaluate_training_sample(TinyModel()).num_blocks == 10
+    assert validator(high, sampled_train_tokens=40).evaluate_training_sample(TinyModel()).num_sequences == 10
 
 
 def test_sample_larger_than_the_training_split_is_rejected(cache: TokenCache) -> None:

@@ -1,4 +1,4 @@
-"""Validation against a plain loop over targets. The split has 30 tokens: 7 blocks of 4 targets, plus 1 target."""
+"""Validation against a plain loop over targets. The split has 30 tokens: 7 sequences of 4 targets, plus 1 target."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import DataError, TrainingError
 from llama_c4.data.cache import TokenSplit
-from llama_c4.trainer.evaluation.validation import ValidationResult, choose_subset, evaluate_blocks
+from llama_c4.trainer.evaluation.validation import ValidationResult, choose_subset, evaluate_sequences
 from tests.data.small_cache import CONTEXT_LENGTH, VALIDATION_TOKENS, small_tokens, write_cache
 from tests.trainer.evaluation.tiny import TinyModel, runtime
 
@@ -28,7 +28,7 @@ def split(tmp_path_factory: pytest.TempPathFactory) -> TokenSplit:
 
 def evaluate(model: nn.Module, split: TokenSplit, *, batch_size: int = 3, **options: object) -> ValidationResult:
     settings = {"indices": ALL, "runtime": runtime(), "context_length": CONTEXT_LENGTH, **options}
-    return evaluate_blocks(model, split, batch_size=batch_size, **settings)  # type: ignore[arg-type]
+    return evaluate_sequences(model, split, batch_size=batch_size, **settings)  # type: ignore[arg-type]
 
 
 def target_losses(model: TinyModel, tokens: np.ndarray) -> np.ndarray:
@@ -50,7 +50,7 @@ def test_loss_is_the_mean_over_targets_for_any_batch_size(split: TokenSplit, bat
     result = evaluate(model, split, batch_size=batch_size, runtime=runtime("float64"))
     losses = target_losses(model, small_tokens(VALIDATION_TOKENS, seed=2))
     assert result.num_targets == len(losses) == 29
-    assert result.num_blocks == 8
+    assert result.num_sequences == 8
     assert result.loss == pytest.approx(losses.mean(), rel=1e-13)
 
 
@@ -66,11 +66,11 @@ def test_short_last_batch_and_padding_are_not_overweighted(split: TokenSplit) ->
     assert abs(evaluate(model, split).loss - mean_of_batches) > 1e-3
 
 
-def test_full_blocks_have_28_targets(split: TokenSplit) -> None:
+def test_full_sequences_have_28_targets(split: TokenSplit) -> None:
     model = TinyModel(dtype=torch.float64)
     result = evaluate(model, split, indices=range(7), runtime=runtime("float64"))
     losses = target_losses(model, small_tokens(VALIDATION_TOKENS, seed=2))[:28]
-    assert (result.num_targets, result.num_blocks) == (28, 7)
+    assert (result.num_targets, result.num_sequences) == (28, 7)
     assert result.loss == pytest.approx(losses.mean(), rel=1e-13)
 
 
@@ -101,7 +101,7 @@ def test_subset_is_a_sorted_choice_without_replacement() -> None:
 
 
 def test_c4_validation_subset_never_changes() -> None:
-    # 192,784 whole blocks of 1,024 targets; a change here would make old and new subset losses incomparable.
+    # 192,784 whole sequences of 1,024 targets; a change here would make old and new subset losses incomparable.
     chosen = choose_subset(192_784, subset_blocks=1024, seed=12345)
     assert chosen[:4].tolist() == [84, 291, 592, 624]
     assert int(chosen.sum()) == 97_186_568
@@ -115,7 +115,7 @@ def test_compiled_loss_takes_full_batches_only(split: TokenSplit) -> None:
         return model.loss_sum(tokens, targets)
 
     with_compiled = evaluate(model, split, loss_fn=compiled)
-    assert shapes == [(3, 4), (3, 4)]  # of 3 + 3 + 2 blocks
+    assert shapes == [(3, 4), (3, 4)]  # of 3 + 3 + 2 sequences
     assert with_compiled == evaluate(model, split)
 
 
@@ -286,7 +286,7 @@ def test_the_bound_is_five_standard_errors_of_the_target_losses(split: TokenSpli
 
 def test_variance_is_estimated_only_if_the_loss_is_below_the_floor(tmp_path: Path) -> None:
     split = chain_split(tmp_path, 401, seed=0)
-    assert count_forward_passes(split, floor=0.5) == 34  # 100 blocks in batches of 3
+    assert count_forward_passes(split, floor=0.5) == 34  # 100 sequences in batches of 3
     assert count_forward_passes(split, floor=math.log(2) + 9e-7) == 34 + 100
 
 

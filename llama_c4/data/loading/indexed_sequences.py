@@ -1,4 +1,4 @@
-"""Read a split's sequences (`blocks` in the code) by index, without shuffling. T is the context length.
+"""Read a split's sequences by index, without shuffling. T is the context length.
 
 Validation reads its data this way. Unlike in training, a partial final sequence is padded and included.
 """
@@ -17,19 +17,19 @@ _READ_TOKENS = 1 << 24
 """Maximum number of tokens in one read of consecutive sequences."""
 
 
-def count_blocks_with_remainder(split: TokenSplit, context_length: int) -> int:
+def count_sequences_with_remainder(split: TokenSplit, context_length: int) -> int:
     """Count the sequences of a split, including a partial final sequence. Sequence packing never leaves one."""
-    num_full = split.num_blocks(context_length)
-    return num_full + (num_full * split.block_stride(context_length) < split.num_tokens - 1)
+    num_full = split.num_sequences(context_length)
+    return num_full + (num_full * split.sequence_stride(context_length) < split.num_tokens - 1)
 
 
-def select_evenly_spaced_blocks(num_blocks: int, *, max_blocks: int) -> np.ndarray:
-    """Select n = min(max_blocks, num_blocks) evenly spaced indices: floor(i · num_blocks / n) for i = 0, …, n - 1."""
-    count = min(max_blocks, num_blocks)
-    return np.arange(count) * num_blocks // count
+def select_evenly_spaced_sequences(num_sequences: int, *, max_sequences: int) -> np.ndarray:
+    """Select n = min(max_sequences, num_sequences) evenly spaced indices: floor(i · num_sequences / n) for i < n."""
+    count = min(max_sequences, num_sequences)
+    return np.arange(count) * num_sequences // count
 
 
-def read_blocks(
+def read_sequences(
     split: TokenSplit, indices: Sequence[int] | np.ndarray, *, context_length: int, device: torch.device
 ) -> Batch:
     """Read sequences of a split, merging the reads of consecutive sequences.
@@ -50,7 +50,7 @@ def read_blocks(
     return _to_batch(rows, num_targets, device)
 
 
-class InMemoryBlocks:
+class InMemorySequences:
     """Sequences that are read once, in a single pass over the split, and kept in memory in its token type.
 
     Args:
@@ -63,11 +63,11 @@ class InMemoryBlocks:
         self._rows, self._num_targets = _read_rows(split, indices, context_length)
 
     @classmethod
-    def from_rows(cls, rows: np.ndarray) -> InMemoryBlocks:
+    def from_rows(cls, rows: np.ndarray) -> InMemorySequences:
         """Wrap full sequences that are already in memory or memory-mapped, [B, T + 1]."""
-        blocks = cls.__new__(cls)
-        blocks._rows, blocks._num_targets = rows, np.full(len(rows), rows.shape[1] - 1)
-        return blocks
+        sequences = cls.__new__(cls)
+        sequences._rows, sequences._num_targets = rows, np.full(len(rows), rows.shape[1] - 1)
+        return sequences
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -92,20 +92,20 @@ def _read_rows(
     split: TokenSplit, indices: Sequence[int] | np.ndarray, context_length: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Read zero-padded rows, [B, T + 1], and the number of targets in each row, int64 [B]."""
-    blocks = np.asarray(indices, dtype=np.int64)
-    num_blocks = count_blocks_with_remainder(split, context_length)
-    if blocks.size and (blocks.min() < 0 or blocks.max() >= num_blocks):
+    sequences = np.asarray(indices, dtype=np.int64)
+    num_sequences = count_sequences_with_remainder(split, context_length)
+    if sequences.size and (sequences.min() < 0 or sequences.max() >= num_sequences):
         raise IndexError(
-            f"indices {blocks.min()} to {blocks.max()} exceed the {num_blocks} sequences of the {split.name} split "
-            f"({split.num_tokens} tokens, context_length {context_length})"
+            f"indices {sequences.min()} to {sequences.max()} exceed the {num_sequences} sequences of the "
+            f"{split.name} split ({split.num_tokens} tokens, context_length {context_length})"
         )
-    rows = np.zeros((len(blocks), context_length + 1), dtype=split.dtype)
-    token_offsets = blocks * split.block_stride(context_length)
+    rows = np.zeros((len(sequences), context_length + 1), dtype=split.dtype)
+    token_offsets = sequences * split.sequence_stride(context_length)
     num_targets = np.minimum(context_length, split.num_tokens - 1 - token_offsets)
-    is_first_in_read = np.diff(blocks, prepend=blocks[:1] - 2) != 1
+    is_first_in_read = np.diff(sequences, prepend=sequences[:1] - 2) != 1
     is_first_in_read[:: max(1, _READ_TOKENS // context_length)] = True  # caps the size of each read's buffer
     first_rows = np.flatnonzero(is_first_in_read)
-    for first, end in zip(first_rows, np.append(first_rows, len(blocks))[1:], strict=True):
+    for first, end in zip(first_rows, np.append(first_rows, len(sequences))[1:], strict=True):
         begin = int(token_offsets[first])
         tokens = split.read(begin, int(token_offsets[end - 1] + num_targets[end - 1]) + 1 - begin)
         for row, start, count in zip(

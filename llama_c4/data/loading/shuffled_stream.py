@@ -1,6 +1,6 @@
 """Stream the sequences of a token cache in a seeded order.
 
-In the code, a sequence is called a `block`; it has T + 1 tokens for context length T. A span is a range of consecutive
+A sequence has T + 1 tokens for context length T. A span is a range of consecutive
 sequences that are shuffled together. The stream reads one span at a time, and converts sequences to int64
 only when it assembles a batch.
 
@@ -45,19 +45,19 @@ class _LoadedSpan:
     """A span in memory.
 
     Attributes:
-        blocks: Views into `buffer`, [num_blocks, T + 1].
-        rows: Indices into `blocks`, in shuffled order.
+        sequences: Views into `buffer`, [num_sequences, T + 1].
+        rows: Indices into `sequences`, in shuffled order.
     """
 
     span_index: int
     span: Span
     buffer: np.ndarray
-    blocks: np.ndarray
+    sequences: np.ndarray
     rows: np.ndarray
 
 
 class ShuffledStream:
-    """A `BlockStream` with random access by position, optimized for sequential reads.
+    """A `SequenceStream` with random access by position, optimized for sequential reads.
 
     One span is active at a time, and with `prefetch` a background thread reads the next span. At most two buffers
     exist, and they are reused alternately. Each read covers exactly the tokens of the span's sequences.
@@ -88,7 +88,7 @@ class ShuffledStream:
         identity: Identity,
     ) -> None:
         self._split, self._context_length, self._device = cache.train, context_length, device
-        self._stride = cache.train.block_stride(context_length)
+        self._stride = cache.train.sequence_stride(context_length)
         self._ancestors, self._identity = cache.ancestors, identity
         self._num_positions, self._prefetch = num_positions, prefetch
         self._set_order(order)
@@ -100,7 +100,7 @@ class ShuffledStream:
     def _set_order(self, order: Order) -> None:
         self._order, self.capacity = order, order.capacity
         if isinstance(order, PassOrder):
-            self._identity = {**self._identity, "pass_blocks": order.pass_blocks}
+            self._identity = {**self._identity, "pass_blocks": order.pass_sequences}
         self._last_prefetched_span = order.find_span(self._num_positions - 1) if self._prefetch else -1
 
     def batch(self, first: int, count: int) -> Batch:
@@ -121,19 +121,19 @@ class ShuffledStream:
             self.close()
             raise
 
-    def digest(self, num_blocks: int) -> str:
-        """Hash the content and order of the first `num_blocks` sequences."""
+    def digest(self, num_sequences: int) -> str:
+        """Hash the content and order of the first `num_sequences` sequences."""
         return compute_stream_digest(
             self._split,
-            self._iter_block_indices(num_blocks),
-            num_blocks=num_blocks,
+            self._iter_sequence_indices(num_sequences),
+            num_sequences=num_sequences,
             context_length=self._context_length,
         )
 
-    def _iter_block_indices(self, num_blocks: int) -> Iterator[np.ndarray]:
-        for span_index in range(self._order.find_span(num_blocks - 1) + 1):
+    def _iter_sequence_indices(self, num_sequences: int) -> Iterator[np.ndarray]:
+        for span_index in range(self._order.find_span(num_sequences - 1) + 1):
             span = self._order.span(span_index)
-            yield span.first_block + self._order.rows(span)[: num_blocks - span.first_position]
+            yield span.first_sequence + self._order.rows(span)[: num_sequences - span.first_position]
 
     def close(self) -> None:
         """Stop the background thread and free the buffers. Idempotent."""
@@ -160,8 +160,8 @@ class ShuffledStream:
                 f"data.loader: the checkpoint was written with loader v{saved_version}, but this run uses "
                 f"v{version}, which has a different order. Resume with loader=v{saved_version}, or start a new run."
             )
-        if isinstance(self._order, PassOrder) and type(saved_pass_blocks := state.get("pass_blocks")) is int:
-            self._restore_pass_length(saved_pass_blocks)
+        if isinstance(self._order, PassOrder) and type(saved_pass_sequences := state.get("pass_blocks")) is int:
+            self._restore_pass_length(saved_pass_sequences)
         identity = dict(self._identity)
         if "pass_blocks" not in state:  # a single-pass run has the same order as the first of several passes
             identity.pop("pass_blocks", None)
@@ -182,15 +182,15 @@ class ShuffledStream:
                 f"the checkpoint's data cursor {cursor!r} is outside the loader's {self.capacity} sequences"
             )
 
-    def _restore_pass_length(self, pass_blocks: int) -> None:
+    def _restore_pass_length(self, pass_sequences: int) -> None:
         assert isinstance(self._order, PassOrder)
-        truncated_order = self._order.truncate(pass_blocks) if pass_blocks < self._order.pass_blocks else None
+        truncated_order = self._order.truncate(pass_sequences) if pass_sequences < self._order.pass_sequences else None
         if truncated_order is None:
             return
         if truncated_order.capacity < self._num_positions:
             raise CheckpointError(
-                f"the run needs {self._num_positions} sequences, but each pass covers only the {pass_blocks} that "
-                f"the cache had when the run started. Set data.passes={-(-self._num_positions // pass_blocks)}, or "
+                f"the run needs {self._num_positions} sequences, but each pass covers only the {pass_sequences} that "
+                f"the cache had when the run started. Set data.passes={-(-self._num_positions // pass_sequences)}, or "
                 "start a new run."
             )
         self._set_order(truncated_order)
@@ -207,7 +207,7 @@ class ShuffledStream:
             loaded = self._load(self._order.find_span(first + num_copied))
             offset = first + num_copied - loaded.span.first_position
             rows = loaded.rows[offset : offset + count - num_copied]
-            buffer.put(num_copied, loaded.blocks[rows])
+            buffer.put(num_copied, loaded.sequences[rows])
             num_copied += len(rows)
         if self._split.padding_id is not None:
             buffer.pad_after(self._split.padding_id)
@@ -239,20 +239,22 @@ class ShuffledStream:
     def _acquire_buffer(self) -> np.ndarray:
         if self._free_buffers:
             return self._free_buffers.pop()
-        max_span_blocks = max(self._order.span(span_index).num_blocks for span_index in range(self._order.num_spans))
-        return np.empty((max_span_blocks - 1) * self._stride + self._context_length + 1, dtype=self._split.dtype)
+        max_span_sequences = max(
+            self._order.span(span_index).num_sequences for span_index in range(self._order.num_spans)
+        )
+        return np.empty((max_span_sequences - 1) * self._stride + self._context_length + 1, dtype=self._split.dtype)
 
     def _read(self, span_index: int, buffer: np.ndarray, cancelled: threading.Event) -> _LoadedSpan:
         span = self._order.span(span_index)
-        tokens = buffer[: (span.num_blocks - 1) * self._stride + self._context_length + 1]
-        start = span.first_block * self._stride
+        tokens = buffer[: (span.num_sequences - 1) * self._stride + self._context_length + 1]
+        start = span.first_sequence * self._stride
         for offset in range(0, len(tokens), READ_TOKENS):
             if cancelled.is_set():
                 break
             chunk = tokens[offset : offset + READ_TOKENS]
             self._split.read(start + offset, len(chunk), out=chunk)
-        blocks = sliding_window_view(tokens, self._context_length + 1)[:: self._stride]  # [num_blocks, T + 1]
-        return _LoadedSpan(span_index, span, buffer, blocks, self._order.rows(span))
+        sequences = sliding_window_view(tokens, self._context_length + 1)[:: self._stride]  # [num_sequences, T + 1]
+        return _LoadedSpan(span_index, span, buffer, sequences, self._order.rows(span))
 
 
 class _Prefetch:
@@ -268,7 +270,7 @@ class _Prefetch:
         self._error: BaseException | None = None
         self._read = read
         # A daemon, so that a process that dies without closing its stream does not wait for the disk.
-        self._thread = threading.Thread(target=self._run, name="block-prefetch", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="sequence-prefetch", daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
@@ -297,7 +299,7 @@ class _Prefetch:
 
 
 def compute_stream_digest(
-    split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: int, context_length: int
+    split: TokenSplit, sequences: Iterable[np.ndarray], *, num_sequences: int, context_length: int
 ) -> str:
     """Hash the ordered sequence indices and the checksums of their shards into 16 hex digits of SHA-256.
 
@@ -305,17 +307,17 @@ def compute_stream_digest(
 
     Args:
         split: The training split.
-        blocks: Sequence indices in reading order, in chunks of any length. With `data.fixed_tokens`, only one pass.
-        num_blocks: Number of sequences that the run reads.
+        sequences: Sequence indices in reading order, in chunks of any length. With `data.fixed_tokens`, only one pass.
+        num_sequences: Number of sequences that the run reads.
         context_length: T, tokens per sequence.
     """
-    digest, last_sequence = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
-    for chunk in blocks:
+    digest, last_sequence = hashlib.sha256(f"{num_sequences} x {context_length}\n".encode()), -1
+    for chunk in sequences:
         digest.update(chunk.astype("<i8").tobytes())
         last_sequence = max(last_sequence, int(chunk.max()))
     shard_start = 0
     for shard in split.shards:
-        if shard_start >= (last_sequence + 1) * split.block_stride(context_length):
+        if shard_start >= (last_sequence + 1) * split.sequence_stride(context_length):
             break
         digest.update(shard.sha256.encode())
         shard_start += shard.num_tokens
