@@ -25,8 +25,9 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import check_first_job
+from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
-from llama_c4.runtime.distributed.torchrun_env import read_rank_info, report_errors_on_rank_zero, share_startup_errors
+from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero, share_startup_errors
 from llama_c4.runtime.process_state import defer_interrupts, fast_torch_import, preload_dynamo, restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.storage.checkpoint.paths import find_run_folder

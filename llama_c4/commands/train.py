@@ -21,8 +21,9 @@ from llama_c4.commands.command import (
 from llama_c4.commands.completion import print_completions
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
+from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
-from llama_c4.runtime.distributed.torchrun_env import read_rank_info, report_errors_on_rank_zero
+from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero
 
 logger = get_logger(__name__)
 

@@ -157,7 +157,7 @@ class Run(Replica):
 
     def close(self, exit_code: int) -> None:
         """Wait for pending checkpoint writes and close the logger."""
-        with self.ranks.long_work():  # or this would count against the grace period after a rank's failure
+        with self.ranks.extend_timeout():  # or this would count against the grace period after a rank's failure
             self.store.close()
             self.logger.close(exit_code)
 

@@ -96,7 +96,7 @@ class Replica:
         try:
             with self.record_failures():
                 try:
-                    with self.logger.phase("startup"), self.ranks.long_work():
+                    with self.logger.phase("startup"), self.ranks.extend_timeout():
                         self._restore()
                     is_done = self._train()
                 except Stopped:  # stopped with no progress since the restored checkpoint, so nothing is saved
@@ -171,7 +171,7 @@ class Replica:
                     )
                 self.logger.log_record(record)
             if self.callbacks is not None:
-                with self.ranks.long_work():
+                with self.ranks.extend_timeout():
                     self.callbacks.end_training(record)
         except Stopped:
             return self.handle_stop()

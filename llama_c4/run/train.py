@@ -98,7 +98,7 @@ def _agree_on_inputs(state: RunState, inputs: RunInputs | None, ranks: Ranks) ->
     Returns:
         The run's state, and its inputs unless it has ended.
     """
-    with ranks.long_work():
+    with ranks.extend_timeout():
         compare_settings(state.config, ranks)
         state = _broadcast_state(state, ranks)
         if (inputs := check_run(state, None, opened=inputs)) is not None:
@@ -124,7 +124,7 @@ def _build_and_train(
     run_dir, clock, folder = state.folder, TrainingClock(), None
     clock.pause()
     with ExitStack() as stack, ExitStack() as setup:
-        setup.enter_context(ranks.long_work())
+        setup.enter_context(ranks.extend_timeout())
         if ranks.is_rank_zero:
             check_unlocked(state)
         config, runtime = set_up_device(state, ranks=ranks)

@@ -13,9 +13,9 @@ from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import DivergedError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
 from llama_c4.run.state import inspect_run, prepare_folder, skip_run
-from llama_c4.runtime.distributed.torchrun_env import read_rank_info
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, is_locked
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE

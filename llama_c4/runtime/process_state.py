@@ -1,10 +1,8 @@
-"""Keep calls of the Python API from changing the caller's process.
+"""Change process-wide state, such as the environment, signal handlers and garbage collection, and restore it.
 
 Commands and jobs own their process, so they leave process-wide settings in place. A Python API call runs inside
 `restore_process_state`, which restores reversible settings on exit. In such a call, a `runtime.*` setting with the
 value `auto` never makes an irreversible change, such as reconfiguring the C heap.
-
-Contexts for importing torch: without garbage collection, with less OpenMP spinning, and safe from Ctrl-C.
 """
 
 from __future__ import annotations
@@ -15,16 +13,17 @@ import random
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
-from llama_c4.runtime.distributed.torchrun_env import override_environment
 from llama_c4.runtime.stop_signals import STOP_SIGNALS
 
 RESTORED_ENV_VARS = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 """Environment variables that a run sets, directly or through torch."""
+OPENMP_SPIN_COUNT = 3000
+"""Number of busy-wait iterations before an idle OpenMP thread sleeps."""
 
 _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
 
@@ -45,6 +44,25 @@ def restore_process_state() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def override_environment(variables: Mapping[str, str | None]) -> Iterator[None]:
+    """Temporarily set environment variables. A value of None unsets the variable."""
+    previous = {name: os.environ.get(name) for name in variables}
+    _apply_variables(variables)
+    try:
+        yield
+    finally:
+        _apply_variables(previous)
+
+
+def _apply_variables(variables: Mapping[str, str | None]) -> None:
+    for name, value in variables.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+
+
 def is_library_call() -> bool:
     """Check whether this code runs inside a Python API call, as opposed to a command or job."""
     return _cleanup.get() is not None
@@ -60,10 +78,6 @@ def remove_if_present(items: Any, item: object) -> None:
     """Remove an item from a list if present. Unlike restoring a saved copy, this keeps what other code has added."""
     if item in items:
         items.remove(item)
-
-
-OPENMP_SPIN_COUNT = 3000
-"""Number of busy-wait iterations before an idle OpenMP thread sleeps."""
 
 
 @contextmanager

@@ -113,7 +113,7 @@ def train(
             if hooks:
                 if update.ends_epoch:  # no rank may run callbacks for probes that rank 0 has to repeat
                     ranks.agree()
-                with ranks.long_work():
+                with ranks.extend_timeout():
                     hooks.end_probes(update, records)
         progress.observed = update.number  # the last update whose probes have finished
         with ranks.rank_zero_work():

@@ -25,7 +25,7 @@ from llama_c4.launch.slurm.limits import add_cpu_share
 from llama_c4.launch.slurm.requeue import REQUEST_VARIABLE, build_script_lines
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.launch.slurm.scheduler import SchedulerError
-from llama_c4.runtime.distributed.torchrun_env import override_environment
+from llama_c4.runtime.process_state import override_environment
 
 IGNORE_USR2 = """bash -c 'trap "" USR2; exec "$@"' bash"""
 """Command prefix that ignores the stop signal until Python installs its handler.

@@ -29,6 +29,7 @@ from omegaconf import DictConfig, OmegaConf
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import HydraJob, build_full_config, build_run_nodes, describe_job
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging
@@ -43,7 +44,8 @@ from llama_c4.run.hydra.settings import (
     read_logging,
 )
 from llama_c4.run.state import read_loss
-from llama_c4.runtime.distributed.torchrun_env import override_environment, read_rank_info, share_startup_errors
+from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
+from llama_c4.runtime.process_state import override_environment
 from llama_c4.storage.checkpoint.run_folder import read_status
 
 __all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "run_hydra_job"]

@@ -24,7 +24,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.run.hydra.description import HydraJob, build_full_config
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging, place_log_files
 from llama_c4.run.hydra.output_dir import locate_output
-from llama_c4.runtime.distributed.torchrun_env import override_environment
+from llama_c4.runtime.process_state import override_environment
 
 _CALLBACK_EVENTS = [name for name in vars(Callback) if name.startswith("on_")]
 _live_callbacks: WeakValueDictionary[str, Callbacks] = WeakValueDictionary()

@@ -32,8 +32,15 @@ from llama_c4.config.errors import ConfigError, DivergedError, RankError, Traini
 from llama_c4.config.world import build_owner_variables, has_own_threads, read_rank_info
 from llama_c4.log import get_logger
 from llama_c4.runtime.distributed.rendezvous import Meeting, build_gloo_variables, meet
-from llama_c4.runtime.distributed.torchrun_env import last_failure, override_environment
-from llama_c4.runtime.distributed.watchdog import GRACE_SECONDS, LONG_TIMEOUT_SECONDS, RESUME_HINT, Failure, Watchdog
+from llama_c4.runtime.distributed.watchdog import (
+    GRACE_SECONDS,
+    LONG_TIMEOUT_SECONDS,
+    RESUME_HINT,
+    Failure,
+    Watchdog,
+    last_failure,
+)
+from llama_c4.runtime.process_state import override_environment
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop, Stopped
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
@@ -52,6 +59,79 @@ _ABORTED_WARNING = (
     "torch.distributed.destroy_process_group() and init_process_group() on every rank."
 )
 _UNUSED_TAG = 2**31 - 1
+
+
+class _ProcessGroups:
+    """The default group and the control group of a run.
+
+    Attributes:
+        control: The gloo group for control messages.
+        stream: The stream that waits for NCCL's collectives, once NCCL is in use.
+    """
+
+    def __init__(self, *, is_own: bool) -> None:
+        """Prepare for `create`. Unless `is_own`, the caller has initialized the default group, and keeps it."""
+        self.control: Any = None
+        self.stream: torch.cuda.Stream | None = None
+        self._is_own, self._initial_count = is_own, 0 if is_own else _count_collectives()
+        self._uninterrupted: list[Any] = []
+        self._lock = threading.Lock()
+
+    def create(self, store: dist.Store, rank: int, size: int) -> None:
+        timeout = timedelta(seconds=2 * LONG_TIMEOUT_SECONDS)
+        if self._is_own:
+            backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
+            dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timeout)
+        self.control = dist.new_group(backend="gloo", timeout=timeout)
+        self._uninterrupted += [dist.group.WORLD, self.control]
+
+    def use_device(self, device: torch.device) -> None:
+        self.stream = torch.cuda.current_stream(device)
+
+    def wait_for_device(self) -> None:
+        # A device synchronization would invalidate the CUDA graph that torch.compile may be capturing.
+        if (stream := self.stream) is not None:
+            stream.record_event().synchronize()
+
+    def interrupt(self, failed_seconds: float) -> None:
+        with self._lock:
+            # The caller's own group is spared if possible, because an interrupted group cannot be used again.
+            while len(self._uninterrupted) > (0 if self._is_own or failed_seconds > GRACE_SECONDS / 2 else 1):
+                _interrupt_group(self._uninterrupted.pop())
+
+    def count_to_compare(self, failure: Failure | None) -> int | None:
+        """Count a failed run's collectives in the caller's group. Return None if that group is not used again.
+
+        A collective that only some ranks have started would be matched with one of the caller's later collectives.
+        """
+        if failure is None or self._is_own:
+            return None
+        if self.stream is not None:  # if the GPU is stuck, this waits until the watchdog interrupts the group
+            with suppress(RuntimeError):
+                torch.cuda.synchronize(self.stream.device)
+        if not self._uninterrupted:
+            return None
+        # All ranks detect a divergence after the same collective.
+        return 0 if failure.kind == DivergedError.__name__ else _count_collectives() - self._initial_count
+
+    def destroy(self, failure: Failure | None, *, is_intact: bool) -> None:
+        """Destroy the run's groups. After a failure, the caller's group is interrupted unless it `is_intact`."""
+        if failure is not None:
+            self.interrupt(0.0 if is_intact else math.inf)  # destroying a group would wait for its pending collectives
+        if failure is not None and not self._uninterrupted and dist.is_initialized():
+            if not self._is_own:
+                logger.warning(_ABORTED_WARNING)
+            # gloo never completes a send that finds its connection just closed, and the group's destructor would
+            # wait for it, at any later time. So leak the group, unless all ranks have ended at the same collective.
+            if failure.kind != DivergedError.__name__:
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(dist.group.WORLD))
+        if self._is_own and dist.is_initialized():
+            dist.destroy_process_group()
+        elif self.control is not None:
+            dist.destroy_process_group(self.control)
+        with self._lock:
+            self._uninterrupted.clear()
+        self.control = self.stream = None
 
 
 class Ranks:
@@ -78,8 +158,7 @@ class Ranks:
         self.is_stopped = self.is_leading = self._is_finished = False
         self._functions: dict[str, Callable[..., Any]] = {}
         self._watchdog: Watchdog | None = None
-        self._control_group: Any = None
-        self._stream: torch.cuda.Stream | None = None  # set once NCCL is in use
+        self._groups = _ProcessGroups(is_own=True)
         self._cleanup = ExitStack()
 
     @property
@@ -94,10 +173,8 @@ class Ranks:
 
         torch would create it in the first collective. Nothing can interrupt that wait if another rank fails first.
         """
-        if self._watchdog is not None and self._stream is None and device.type == "cuda":
-            stream = self._stream = torch.cuda.current_stream(device)
-            # A device synchronization would invalidate the CUDA graph that torch.compile may be capturing.
-            self._watchdog.wait_for_device = lambda: stream.record_event().synchronize()
+        if self._watchdog is not None and self._groups.stream is None and device.type == "cuda":
+            self._groups.use_device(device)
             with self.translate_errors():
                 dist.all_reduce(count := torch.tensor([1], device=device))
                 if count.item() != self.size:  # after an error inside a batch of messages, NCCL only queues its calls
@@ -116,7 +193,7 @@ class Ranks:
                 flat = torch.cat([t.reshape(-1) for t in bucket])
                 # A group that the caller has initialized may have no backend for the CPU.
                 is_supported = flat.is_cuda or "cpu:" in dist.get_backend_config()
-                dist.all_reduce(flat, group=None if is_supported else self._control_group)
+                dist.all_reduce(flat, group=None if is_supported else self._groups.control)
                 for tensor, chunk in zip(bucket, flat.split([t.numel() for t in bucket]), strict=True):
                     tensor.copy_(chunk.view_as(tensor))
 
@@ -134,7 +211,7 @@ class Ranks:
             return numbers
         with self.translate_errors():
             maxima = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-            dist.all_reduce(maxima, dist.ReduceOp.MAX, group=self._control_group)
+            dist.all_reduce(maxima, dist.ReduceOp.MAX, group=self._groups.control)
         return maxima.tolist()
 
     def gather(self, value: T) -> list[T]:
@@ -142,7 +219,7 @@ class Ranks:
         values = [value] * self.size
         if self.size > 1:
             with self.translate_errors():
-                dist.all_gather_object(values, value, group=self._control_group)
+                dist.all_gather_object(values, value, group=self._groups.control)
         return values
 
     def broadcast(self, value: Any) -> Any:
@@ -150,7 +227,7 @@ class Ranks:
         values = [value]
         if self.size > 1:
             with self.translate_errors():
-                dist.broadcast_object_list(values, src=0, group=self._control_group)
+                dist.broadcast_object_list(values, src=0, group=self._groups.control)
         return values[0]
 
     def broadcast_state(self, state: Any) -> Any:
@@ -174,15 +251,11 @@ class Ranks:
         flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
         for start in range(0, len(flat), BROADCAST_CHUNK_BYTES):
             with self.translate_errors():
-                dist.broadcast(flat[start : start + BROADCAST_CHUNK_BYTES], src=0, group=self._control_group)
+                dist.broadcast(flat[start : start + BROADCAST_CHUNK_BYTES], src=0, group=self._groups.control)
 
     def count_collectives(self) -> int:
         """Return the number of collectives that the default group has started, or 0 if its backend does not count."""
-        if self.size > 1:
-            group: Any = dist.group.WORLD
-            with SkipIfMissing(), suppress(RuntimeError):
-                return int(group._get_sequence_number_for_group())
-        return 0
+        return _count_collectives() if self.size > 1 else 0
 
     # --- agreement points ---
 
@@ -198,7 +271,7 @@ class Ranks:
             if not self._exchange(stop=stop):
                 break
             name, args, kwargs = self.broadcast_state(None)
-            with self.long_work():
+            with self.extend_timeout():
                 self._functions[name](*args, **kwargs)
         if self._is_finished:
             raise Stopped
@@ -246,10 +319,10 @@ class Ranks:
 
     @contextmanager
     def rank_zero_work(self) -> Iterator[None]:
-        """Announce long work that only rank 0 does. The other ranks' next collective must be an agreement point."""
+        """Run a long operation on rank 0 only. The other ranks' next collective must be an agreement point."""
         was_leading, self.is_leading = self.is_leading, self.size > 1 and self.is_rank_zero
         try:
-            with self.long_work():
+            with self.extend_timeout():
                 yield
         finally:
             self.is_leading = was_leading
@@ -257,18 +330,18 @@ class Ranks:
     # --- timeouts and failures ---
 
     @contextmanager
-    def long_work(self) -> Iterator[None]:
-        """Announce work that may exceed `runtime.timeout_minutes`. A rank that freezes in it is still detected."""
-        self._announce(1)
+    def extend_timeout(self) -> Iterator[None]:
+        """Let a long operation exceed `runtime.timeout_minutes`. A rank that freezes in it is still detected."""
+        self._count_long_operations(1)
         try:
             yield
         finally:
-            self._announce(-1)
+            self._count_long_operations(-1)
 
-    def _announce(self, change: int) -> None:
+    def _count_long_operations(self, change: int) -> None:
         if self._watchdog is not None:
             self._watchdog.progress += 1
-            self._watchdog.long_work += change
+            self._watchdog.num_long_operations += change
 
     def report_progress(self) -> None:
         """Restart the timeout, and raise the error of a rank that has failed. Does not communicate."""
@@ -279,13 +352,17 @@ class Ranks:
 
     def raise_if_failed(self) -> None:
         """Raise the run's failure if NCCL may have been aborted. If not, all values read so far are intact."""
-        if self._stream is not None and self._watchdog is not None and (failure := self._watchdog.poll()) is not None:
+        if (
+            self._groups.stream is not None
+            and self._watchdog is not None
+            and (failure := self._watchdog.poll()) is not None
+        ):
             raise self._adopt(failure) from None
 
     def synchronize(self) -> None:
         """Wait for the GPU collectives issued so far, and raise the run's failure if they may have been aborted."""
-        if self._stream is not None:
-            self._stream.synchronize()
+        if self._groups.stream is not None:
+            self._groups.stream.synchronize()
             self.raise_if_failed()
 
     @contextmanager
@@ -332,68 +409,28 @@ class Ranks:
 
     def _connect(self, meeting: Meeting, timeout_seconds: float) -> None:
         """Start the watchdog and create the process groups."""
-        watchdog = self._watchdog = Watchdog(self.rank, meeting.connections, meeting.hosts, timeout_seconds)
-        is_own_group, timeout = not dist.is_initialized(), timedelta(seconds=2 * LONG_TIMEOUT_SECONDS)
-        groups: list[Any] = []
-        lock, initial_count = threading.Lock(), 0 if is_own_group else self.count_collectives()
-
-        def interrupt(failed_seconds: float) -> None:
-            with lock:
-                # The caller's own group is spared if possible, because an interrupted group cannot be used again.
-                while len(groups) > (0 if is_own_group or failed_seconds > GRACE_SECONDS / 2 else 1):
-                    _interrupt_group(groups.pop())
-
-        def count_unless_interrupted(failure: Failure) -> int | None:
-            """Count this run's collectives in the caller's group. All ranks detect a divergence after the same one."""
-            if self._stream is not None:  # if the GPU is stuck, this waits until the watchdog interrupts the group
-                with suppress(RuntimeError):
-                    torch.cuda.synchronize(self._stream.device)
-            if not groups:
-                return None
-            return 0 if failure.kind == DivergedError.__name__ else self.count_collectives() - initial_count
-
-        def close() -> None:
-            # The watchdog stops last, because aborting or destroying a group can hang too.
-            failure = watchdog.failure
-            # In the caller's group, a collective that only some ranks have started would be matched with a later one.
-            is_intact = watchdog.leave(None if failure is None or is_own_group else count_unless_interrupted(failure))
-            if failure is not None:
-                interrupt(0.0 if is_intact else math.inf)  # destroying a group would wait for its pending collectives
-            if failure is not None and not groups and dist.is_initialized():
-                if not is_own_group:
-                    logger.warning(_ABORTED_WARNING)
-                # gloo never completes a send that finds its connection just closed, and the group's destructor would
-                # wait for it, at any later time. So leak the group, unless all ranks have ended at the same collective.
-                if failure.kind != DivergedError.__name__:
-                    ctypes.pythonapi.Py_IncRef(ctypes.py_object(dist.group.WORLD))
-            if is_own_group and dist.is_initialized():
-                dist.destroy_process_group()
-            elif self._control_group is not None:
-                dist.destroy_process_group(self._control_group)
-            with lock:
-                groups.clear()
-            self._watchdog = self._control_group = self._stream = None
-            self._functions.clear()
-            watchdog.close()
-            if failure is None:
-                for connection in meeting.connections.values():
-                    connection.close()
-            else:
-                last_failure.record(meeting.connections, is_known_to_rank_zero=not watchdog.has_lost_rank_zero)
-
-        self._cleanup.callback(close)
+        groups = self._groups = _ProcessGroups(is_own=not dist.is_initialized())
+        self._watchdog = Watchdog(self.rank, meeting.connections, meeting.hosts, timeout_seconds, groups)
+        self._cleanup.callback(self._disconnect, self._watchdog, meeting)
         self._cleanup.enter_context(override_environment(build_owner_variables()))
         self._cleanup.enter_context(override_environment(build_gloo_variables(meeting.address)))
-        self._cleanup.enter_context(_during_compilation(lambda _: self._announce(1), lambda _: self._announce(-1)))
+        count = self._count_long_operations
+        self._cleanup.enter_context(_during_compilation(lambda _: count(1), lambda _: count(-1)))
         with self.translate_errors():
-            if is_own_group:
-                backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
-                dist.init_process_group(
-                    backend, store=meeting.store, rank=self.rank, world_size=self.size, timeout=timeout
-                )
-            self._control_group = dist.new_group(backend="gloo", timeout=timeout)
-        groups += [dist.group.WORLD, self._control_group]
-        watchdog.interrupt = interrupt
+            groups.create(meeting.store, self.rank, self.size)
+
+    def _disconnect(self, watchdog: Watchdog, meeting: Meeting) -> None:
+        # The watchdog stops last, because aborting or destroying a group can hang too.
+        failure = watchdog.failure
+        self._groups.destroy(failure, is_intact=watchdog.leave(self._groups.count_to_compare(failure)))
+        self._watchdog = None
+        self._functions.clear()
+        watchdog.close()
+        if failure is None:
+            for connection in meeting.connections.values():
+                connection.close()
+        else:
+            last_failure.record(meeting.connections, is_known_to_rank_zero=not watchdog.has_lost_rank_zero)
 
     def close(self) -> None:
         """Leave the run, and destroy the process groups that it has created."""
@@ -430,6 +467,13 @@ def init_distributed(*, timeout_minutes: float = 10.0, is_stopped: Callable[[], 
         stack.enter_context(ranks)._connect(meeting, 60 * timeout_minutes)
         stack.pop_all()
     return ranks
+
+
+def _count_collectives() -> int:
+    group: Any = dist.group.WORLD
+    with SkipIfMissing(), suppress(RuntimeError):
+        return int(group._get_sequence_number_for_group())
+    return 0
 
 
 def _interrupt_group(group: Any) -> None:

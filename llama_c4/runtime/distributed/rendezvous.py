@@ -26,8 +26,14 @@ import torch.distributed as dist
 
 from llama_c4.config.errors import RankLostError
 from llama_c4.config.world import LOOPBACK, RankInfo, read_master_address, uses_agent_store
-from llama_c4.runtime.distributed.torchrun_env import ERROR_DELAY_SECONDS, last_failure
-from llama_c4.runtime.distributed.watchdog import LONG_TIMEOUT_SECONDS, STOP_SILENCE_SECONDS, Failure, send_message
+from llama_c4.runtime.distributed.watchdog import (
+    ERROR_DELAY_SECONDS,
+    LONG_TIMEOUT_SECONDS,
+    STOP_SILENCE_SECONDS,
+    Failure,
+    last_failure,
+    send_message,
+)
 
 MIN_JOIN_SECONDS = 120.0
 """Ranks get at least this long to join, because importing torch from a network file system is slow."""

@@ -2,48 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from llama_c4.config.errors import TrainingError, UserError
-from llama_c4.config.world import RankInfo as RankInfo
-from llama_c4.config.world import read_rank_info as read_rank_info
+from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger, log_once
+from llama_c4.runtime.distributed.watchdog import ERROR_DELAY_SECONDS, last_failure
 
 TORCHRUN_ENV_VARS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 """The variables that torchrun sets for each process."""
-ERROR_DELAY_SECONDS = 30.0
-"""The longest time that a rank with an error waits for the other ranks."""
-
-
-class _LastFailure:
-    """The failure that ended this process's latest rendezvous or process group, if any.
-
-    Its connections stay open until the next rendezvous, so that the other ranks can wait for rank 0 to exit.
-    """
-
-    def __init__(self) -> None:
-        self.is_shared = self.is_known_to_rank_zero = False
-        self._connections: Mapping[int, socket.socket] = {}
-
-    def record(self, connections: Mapping[int, socket.socket], *, is_known_to_rank_zero: bool) -> None:
-        self.is_shared, self.is_known_to_rank_zero, self._connections = True, is_known_to_rank_zero, connections
-
-    def clear(self) -> None:
-        for connection in self._connections.values():
-            connection.close()
-        self.is_shared, self.is_known_to_rank_zero, self._connections = False, False, {}
-
-    def wait_for_rank_zero(self) -> None:
-        with suppress(OSError):
-            self._connections[0].settimeout(ERROR_DELAY_SECONDS)
-            while self._connections[0].recv(1 << 16):
-                pass
-
-
-last_failure = _LastFailure()
 
 
 def warn_once(message: str) -> None:
@@ -90,22 +59,3 @@ def report_errors_on_rank_zero() -> Iterator[None]:
             last_failure.wait_for_rank_zero()
             raise SystemExit(error.exit_code) from None
         raise
-
-
-@contextmanager
-def override_environment(variables: Mapping[str, str | None]) -> Iterator[None]:
-    """Temporarily set environment variables. A value of None unsets the variable."""
-    previous = {name: os.environ.get(name) for name in variables}
-    _apply_variables(variables)
-    try:
-        yield
-    finally:
-        _apply_variables(previous)
-
-
-def _apply_variables(variables: Mapping[str, str | None]) -> None:
-    for name, value in variables.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value

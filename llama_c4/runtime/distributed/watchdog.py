@@ -1,4 +1,4 @@
-"""Detect failed, killed and frozen ranks, and tell all ranks why the run ends. Does not import torch.
+"""Detect failed, killed and frozen ranks, and report to all ranks why the run ends. Does not import torch.
 
 A thread on each rank exchanges heartbeats (JSON lines) with rank 0, over its own connection. The backends' timeouts
 cannot do this: they name no rank, and cannot distinguish a frozen rank from one that compiles or writes a checkpoint.
@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from llama_c4.config import errors
 from llama_c4.config.formatting import format_count
@@ -33,13 +33,15 @@ from llama_c4.runtime.stop_signals import EXIT_STOPPED, STOP_SIGNALS, Stopped
 logger = get_logger(__name__)
 
 LONG_TIMEOUT_SECONDS = 24 * 3600.0
-"""The limit for announced work, such as compilation or a measurement on rank 0."""
+"""The limit for long operations, such as compilation or a measurement on rank 0."""
 MIN_STALL_SECONDS = 60.0
 """Ranks that respond get at least this long to make progress, because the first update loads libraries."""
 STOP_SILENCE_SECONDS, STOP_STALL_SECONDS = 10.0, 120.0
 """After a stop signal, the longest waits for a rank that does not respond, and for progress."""
 GRACE_SECONDS = 30.0
 """The time that a rank gets to leave a failed run. Its last sixth is reserved for a forced exit."""
+ERROR_DELAY_SECONDS = 30.0
+"""The longest time that a rank with an error waits for the other ranks."""
 RESUME_HINT = "Run the same command to resume from the latest checkpoint, with any number of processes."
 _MAX_MESSAGE_LENGTH = 10_000
 _COLLECTIVES_MODULE = "torch.distributed.distributed_c10d"
@@ -74,6 +76,34 @@ class Failure(NamedTuple):
         return next((kind for kind in _KINDS if kind.__name__ == self.kind), errors.RankError)(self.message)
 
 
+class _LastFailure:
+    """The failure that ended this process's latest rendezvous or process group, if any.
+
+    Its connections stay open until the next rendezvous, so that the other ranks can wait for rank 0 to exit.
+    """
+
+    def __init__(self) -> None:
+        self.is_shared = self.is_known_to_rank_zero = False
+        self._connections: Mapping[int, socket.socket] = {}
+
+    def record(self, connections: Mapping[int, socket.socket], *, is_known_to_rank_zero: bool) -> None:
+        self.is_shared, self.is_known_to_rank_zero, self._connections = True, is_known_to_rank_zero, connections
+
+    def clear(self) -> None:
+        for connection in self._connections.values():
+            connection.close()
+        self.is_shared, self.is_known_to_rank_zero, self._connections = False, False, {}
+
+    def wait_for_rank_zero(self) -> None:
+        with suppress(OSError):
+            self._connections[0].settimeout(ERROR_DELAY_SECONDS)
+            while self._connections[0].recv(1 << 16):
+                pass
+
+
+last_failure = _LastFailure()
+
+
 def send_message(connection: socket.socket, **message: Any) -> None:
     """Send a JSON line. A broken connection is detected when reading."""
     with suppress(OSError):
@@ -101,21 +131,34 @@ class _Peer:
     has_left: threading.Event = field(default_factory=threading.Event)
 
 
+class Backend(Protocol):
+    """The process groups that a watchdog guards."""
+
+    def interrupt(self, failed_seconds: float) -> None:
+        """Make blocked collectives raise. Called after a failure, repeatedly, with the seconds since then."""
+
+    def wait_for_device(self) -> None:
+        """Return once the GPU has finished the work that is queued at the time of the call."""
+
+
 class Watchdog:
     """The heartbeat thread of one rank.
 
     Attributes:
         progress: A counter that the rank increments whenever it advances.
-        long_work: The number of announced tasks that the rank is in; see `is_busy`.
+        num_long_operations: The number of `Ranks.extend_timeout` blocks that the rank is in; see `is_busy`.
         failure: The first failure that this rank has learned of.
         has_lost_rank_zero: True if rank 0 has exited or is frozen, and so cannot report the failure.
-        interrupt: Makes blocked collectives raise. Called after a failure, repeatedly, with the seconds since then.
-        wait_for_device: Returns once the GPU has finished the work that is queued at the time of the call.
         before_exit: Records the error if the process has to be ended, because its main thread remains blocked.
     """
 
     def __init__(
-        self, rank: int, connections: Mapping[int, socket.socket], hosts: Sequence[str], timeout_seconds: float
+        self,
+        rank: int,
+        connections: Mapping[int, socket.socket],
+        hosts: Sequence[str],
+        timeout_seconds: float,
+        backend: Backend,
     ) -> None:
         """Start the thread.
 
@@ -123,19 +166,17 @@ class Watchdog:
             connections: Rank → connection: to all other ranks on rank 0, and to rank 0 elsewhere.
             hosts: Each rank's host name.
         """
-        self.progress, self.long_work, self.has_lost_rank_zero = 0, 0, False
+        self.progress, self.num_long_operations, self.has_lost_rank_zero = 0, 0, False
         self.failure: Failure | None = None
-        self.interrupt: Callable[[float], None] = lambda seconds: None
-        self.wait_for_device: Callable[[], None] = lambda: None
         self.before_exit: Callable[[Exception], None] = lambda error: None
-        self._rank, self._hosts, self._timeout_seconds = rank, hosts, timeout_seconds
+        self._rank, self._hosts, self._timeout_seconds, self._backend = rank, hosts, timeout_seconds, backend
         self._peers = [_Peer(peer, connection) for peer, connection in connections.items()]
         self._lock, self._has_failed, self._is_closed = threading.RLock(), threading.Event(), False
         self._watched_thread, self._is_signalled = threading.get_ident(), False
         self._stall_limit_seconds = max(timeout_seconds, MIN_STALL_SECONDS)
         self._stalled_seconds, self._last_progress = 0.0, 0  # of all ranks together
         self._blocked_seconds, self._last_own_progress = 0.0, 0  # since this rank was last seen to advance
-        self._overtime_seconds = self._leaving_seconds = 0.0  # since the failure, in and outside announced work
+        self._overtime_seconds = self._leaving_seconds = 0.0  # since the failure, in and outside long operations
         self._calls: dict[str, threading.Thread] = {}
         self._supervisor = Supervisor(
             f"error: rank {rank} on {hosts[rank]} is blocked in a call that cannot be interrupted, such as a kernel "
@@ -154,11 +195,11 @@ class Watchdog:
 
     @property
     def is_busy(self) -> bool:
-        """True during announced work, unless the rank has long been blocked in a collective or by its GPU.
+        """True during a long operation, unless the rank has long been blocked in a collective or by its GPU.
 
         Any busy rank suspends the progress check.
         """
-        return self.long_work > 0 and self._blocked_seconds < self._stall_limit_seconds
+        return self.num_long_operations > 0 and self._blocked_seconds < self._stall_limit_seconds
 
     def fail(self, failure: Failure) -> None:
         """End the run on all ranks, unless it has already failed."""
@@ -248,14 +289,14 @@ class Watchdog:
                     self._enforce_exit(self.failure)
 
     def _count_overtime(self) -> float:
-        """Return the seconds that a failed rank may still spend on announced work, such as finishing a checkpoint."""
+        """Return the seconds that a failed rank may still spend on a long operation, such as a checkpoint."""
         is_working = self.is_busy and not self._is_in_collective()
         return max(0.0, self._timeout_seconds - self._overtime_seconds) if is_working else 0.0
 
     def _enforce_exit(self, failure: Failure) -> None:
         # An NCCL abort can corrupt what the other ranks receive, so rank 0, which writes, must know of it first.
         if self._rank == 0 or self._peers[0].has_failed or self._peers[0].has_left.is_set():
-            self._call_in_background(self.interrupt, self._leaving_seconds + self._overtime_seconds)
+            self._call_in_background(self._backend.interrupt, self._leaving_seconds + self._overtime_seconds)
         remaining_seconds = GRACE_SECONDS - self._leaving_seconds + self._count_overtime()
         self._supervisor.renew(max(remaining_seconds, GRACE_SECONDS / 6))
         if remaining_seconds <= GRACE_SECONDS / 6:
@@ -272,7 +313,8 @@ class Watchdog:
         """Reset the blocked time, unless the rank is in a collective or its GPU does not finish the queued work."""
         if not self._is_in_collective():
             with suppress(RuntimeError):  # the main thread gets the same CUDA error
-                self.wait_for_device()  # NCCL calls return at once, so a stuck collective blocks only the GPU at first
+                # NCCL calls return at once, so a stuck collective blocks only the GPU at first.
+                self._backend.wait_for_device()
                 self._blocked_seconds = 0.0
 
     def _is_in_collective(self) -> bool:
@@ -317,9 +359,9 @@ class Watchdog:
     def _beat(self, interval: float) -> None:
         self._blocked_seconds = self._blocked_seconds + interval if self.progress == self._last_own_progress else 0.0
         self._last_own_progress = self.progress
-        if self.long_work and self._blocked_seconds >= self._stall_limit_seconds / 4:
+        if self.num_long_operations and self._blocked_seconds >= self._stall_limit_seconds / 4:
             self._call_in_background(self._check_advancing)
-        # Read in this order, because announced work counts as progress before it ends.
+        # Read in this order, because a long operation counts as progress before it ends.
         heartbeat = {"is_busy": self.is_busy, "progress": self.progress, "location": self._locate()}
         self._send(**heartbeat, is_signalled=self._is_signalled)
         timeout, setting = self._timeout_seconds, f"runtime.timeout_minutes={self._timeout_seconds / 60:g}"

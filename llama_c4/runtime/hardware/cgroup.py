@@ -1,7 +1,4 @@
-"""Find this process's Linux cgroups, which hold the limits of a container or job. Does not import torch.
-
-Count the CPU cores that this process may use. Does not import torch.
-"""
+"""Read the limits of this process's container or job from its Linux cgroups. Does not import torch."""
 
 from __future__ import annotations
 

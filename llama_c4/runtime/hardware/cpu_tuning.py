@@ -1,23 +1,14 @@
-"""Select the kernels that Intel MKL, torch's float32 matmul library on x86, uses on non-Intel CPUs.
+"""Process-wide settings that speed up training on CPUs: MKL's kernels and the C heap.
 
-MKL checks the CPU vendor before the instruction set. On AMD CPUs with AVX-512 it picks generic kernels, which are about
-20% slower in matmuls and attention than its AVX-512 kernels, although the AVX-512 kernels also run on these CPUs. No
-setting has controlled this since MKL_DEBUG_CPU_TYPE was removed in 2020. However, MKL checks the vendor only once and
-caches the result in `mkl_serv_intel_cpu_true.cached`. `runtime.mkl=avx512` sets this flag before the check; MKL still
-detects the instruction set itself. Because this writes to another library's memory, it is opt-in.
-
-The flag is not an exported symbol, but the function that reads it is. That function begins with
-
-    mov eax, [rip + offset]    8b 05 <offset>
-    test eax, eax              85 c0
-    js +1; ret                 78 01 c3
-
-which gives the flag's address. If the bytes differ, nothing is written.
-
-Configure the C heap to keep freed pages, so that the large temporaries of each update cause no new page faults.
+Intel MKL, torch's float32 matmul library on x86, checks the CPU vendor before the instruction set. On AMD CPUs with
+AVX-512 it picks generic kernels, which are about 20% slower in matmuls and attention than its AVX-512 kernels, although
+those also run on these CPUs. No setting has controlled this since MKL_DEBUG_CPU_TYPE was removed in 2020. However, MKL
+checks the vendor only once and caches the result in `mkl_serv_intel_cpu_true.cached`. `runtime.mkl=avx512` sets this
+flag before the check; MKL still detects the instruction set itself. Writing to another library's memory is opt-in.
 
 glibc returns freed blocks above 128 KiB to the kernel, and a CPU training step frees and allocates hundreds of
-megabytes. Page faults on fresh memory (4 KiB each) are most of eager PyTorch's overhead on CPU.
+megabytes. Page faults on fresh memory (4 KiB each) are most of eager PyTorch's overhead on CPU, so
+`runtime.allocator=retain` keeps the freed pages.
 """
 
 from __future__ import annotations
@@ -38,6 +29,12 @@ VENDOR_CHECK_FUNCTION = "mkl_serv_intel_cpu_true"
 LOAD_OPCODE, TRAILING_CODE = b"\x8b\x05", b"\x85\xc0\x78\x01\xc3"
 OFFSET_BYTES = 4
 UNKNOWN, NO, YES = -1, 0, 1  # values of MKL's cached "is this an Intel CPU" flag
+
+# Parameters of mallopt(3), from glibc's malloc.h.
+M_TRIM_THRESHOLD = -1
+M_TOP_PAD = -2
+M_MMAP_MAX = -4
+TOP_PAD_BYTES = 64 * 2**20
 
 
 def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool) -> Kernels:
@@ -94,7 +91,14 @@ def _enable_avx512() -> str | None:
 
 
 def _find_vendor_flag() -> ctypes.c_int32 | None:
-    """Return MKL's cached vendor flag, or None if MKL is absent or the flag cannot be located."""
+    """Return MKL's cached vendor flag, or None if MKL is absent or the flag cannot be located.
+
+    The flag is not an exported symbol, but the function that reads it is. Its first instructions give the address:
+
+        mov eax, [rip + offset]    8b 05 <offset>
+        test eax, eax              85 c0
+        js +1; ret                 78 01 c3
+    """
     if sys.platform != "linux" or platform.machine() != "x86_64":
         return None
     function = getattr(ctypes.CDLL(torch._C.__file__), VENDOR_CHECK_FUNCTION, None)
@@ -109,13 +113,6 @@ def _find_vendor_flag() -> ctypes.c_int32 | None:
     offset = int.from_bytes(code[len(LOAD_OPCODE) : -len(TRAILING_CODE)], "little", signed=True)
     flag = ctypes.c_int32.from_address(end + offset)
     return flag if flag.value in (UNKNOWN, NO, YES) else None
-
-
-# Parameters of mallopt(3), from glibc's malloc.h.
-M_TRIM_THRESHOLD = -1
-M_TOP_PAD = -2
-M_MMAP_MAX = -4
-TOP_PAD_BYTES = 64 * 2**20
 
 
 def configure_allocator(choice: Literal["auto", "retain", "default"], *, on_cpu: bool) -> Literal["retain", "default"]:

@@ -1,8 +1,7 @@
 """Extract a class that a script or notebook defines, with the definitions that it uses, as a module of its own.
 
-The rest of the script is left out, so editing the lines that compose, train or plot is not a code change.
-
-Distinguish a script's settings, which are recorded by value, from the state that its classes modify.
+The rest of the script is left out, so editing the lines that compose, train or plot is not a code change. Its
+settings are recorded by value, and the state that its classes modify by its statements.
 """
 
 from __future__ import annotations
@@ -23,6 +22,9 @@ from llama_c4.runtime.user_code.running_source import describe_bytecode, has_sam
 from llama_c4.runtime.user_code.syntax import is_main_guard, parse_source, walk_scope
 
 MAIN = "__main__"
+MAX_ITEMS = 10_000
+"""Size limit of a container that is recorded by value. Larger ones are data, and are recorded by their statements."""
+_MUTATORS = {"append", "extend", "insert", "remove", "pop", "popitem", "clear", "update", "setdefault", "sort"}
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
@@ -42,7 +44,7 @@ def extract_definition(name: str) -> bytes | None:
     state = set[str]()
     while True:
         nodes, constants, seen = _select_definitions(name, namespace, statements, state)
-        if not (new_state := constants.keys() & set(list_state(nodes, statements)) - state):
+        if not (new_state := constants.keys() & set(_list_state(nodes, statements)) - state):
             break
         state |= new_state
     script = _find_script(namespace)
@@ -51,7 +53,7 @@ def extract_definition(name: str) -> bytes | None:
             f"{script}: {name} was edited after the script started, so it cannot be recorded. Restart it."
         )
     lines = [ast.unparse(s) for s in statements if isinstance(s, ast.ImportFrom) and s.module == "__future__"]
-    lines += [f"{key} = {drop_unread_keys(key, constants[key], nodes)!a}" for key in sorted(constants)]
+    lines += [f"{key} = {_drop_unread_keys(key, constants[key], nodes)!a}" for key in sorted(constants)]
     return "\n".join([*dict.fromkeys(lines), *map(ast.unparse, nodes), ""]).encode()
 
 
@@ -69,7 +71,7 @@ def _select_definitions(
             continue
         seen.add(current)
         value, indices = namespace[current], bindings.get(current, [])
-        if current not in state and is_literal(value):
+        if current not in state and _is_literal(value):
             constants[current] = value
         elif not indices and (code := list(list_function_code([value]))):  # an interactive prompt keeps no source
             constants[current] = hashlib.sha256(describe_bytecode(tuple(code)).encode()).hexdigest()
@@ -134,7 +136,7 @@ def _list_bindings(statement: ast.stmt) -> Iterator[tuple[str, bool]]:
         elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
             yield node.id, is_simple
         elif isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store):
-            yield find_root_name(node), False
+            yield _find_root_name(node), False
 
 
 def _list_global_names(statement: ast.stmt) -> Iterator[str]:
@@ -149,12 +151,7 @@ def _list_global_names(statement: ast.stmt) -> Iterator[str]:
         yield from (s.get_name() for s in table.get_symbols() if s.is_referenced() and (is_class or s.is_global()))
 
 
-MAX_ITEMS = 10_000
-"""Size limit of a container that is recorded by value. Larger ones are data, and are recorded by their statements."""
-_MUTATORS = {"append", "extend", "insert", "remove", "pop", "popitem", "clear", "update", "setdefault", "sort"}
-
-
-def is_literal(value: Any) -> bool:
+def _is_literal(value: Any) -> bool:
     """Check whether `ascii(value)` is source code for a number, a string, or a tuple, list or dict of such values."""
     items = [value]
     for item in items:
@@ -169,7 +166,7 @@ def is_literal(value: Any) -> bool:
     return True
 
 
-def drop_unread_keys(name: str, value: Any, statements: Sequence[ast.stmt]) -> Any:
+def _drop_unread_keys(name: str, value: Any, statements: Sequence[ast.stmt]) -> Any:
     """Reduce a dict that the statements use only as `name["key"]` to those keys; others may hold a seed or a path."""
     if type(value) is not dict:
         return value
@@ -181,7 +178,7 @@ def drop_unread_keys(name: str, value: Any, statements: Sequence[ast.stmt]) -> A
     return {key: value[key] for key in keys if key in value}
 
 
-def list_state(used: Iterable[ast.stmt], statements: Sequence[ast.stmt]) -> Iterator[str]:
+def _list_state(used: Iterable[ast.stmt], statements: Sequence[ast.stmt]) -> Iterator[str]:
     """Yield the global names that training may modify, such as a call counter, a cache or a history.
 
     Args:
@@ -202,15 +199,15 @@ def list_state(used: Iterable[ast.stmt], statements: Sequence[ast.stmt]) -> Iter
             case ast.Global(names=names):
                 yield from names
             case ast.Subscript(ctx=ast.Store() | ast.Del()):
-                yield find_root_name(node)
+                yield _find_root_name(node)
             case ast.Attribute(attr=method) if method in _MUTATORS:
-                yield find_root_name(node)
+                yield _find_root_name(node)
             case ast.Assign() | ast.AnnAssign() | ast.Call() | ast.keyword(arg=str()):
                 # A container that starts empty and gets a second name is probably filled through that name.
                 yield from (n.id for n in ast.iter_child_nodes(node) if isinstance(n, ast.Name) and n.id in empty)
 
 
-def find_root_name(node: ast.expr) -> str:
+def _find_root_name(node: ast.expr) -> str:
     """Return `a` for an expression such as `a.b[c]`; empty if it does not start with a name."""
     while isinstance(node, ast.Attribute | ast.Subscript):
         node = node.value

@@ -1,9 +1,7 @@
 """Locate modules without importing them, and distinguish the user's modules from installed libraries.
 
-Find the user's modules that a call such as `import_module(f"models.{kind}")` can import.
-
-The result depends only on the files, not on a run's arguments or on what the process has imported. Every process and
-every run of a sweep therefore gets the same digest for the same code.
+The modules that a call such as `import_module(f"models.{kind}")` can import are derived only from the files, not from a
+run's arguments or from what the process has imported. Every run of a sweep therefore gets the same digest.
 """
 
 from __future__ import annotations
@@ -26,6 +24,11 @@ from llama_c4.runtime.code_version import PACKAGE_DIR
 from llama_c4.runtime.user_code.syntax import is_main_guard, parse_source
 
 _STANDARD_DIR = Path(json.__file__).parents[1]
+_IMPORTERS = {"import_module", "__import__"}
+_HYDRA_IMPORTERS = {"instantiate", "get_class", "get_method", "get_object"}
+_FILE_LOADERS = {"spec_from_file_location", "run_path"}
+_IMPORT_PATH = re.compile(r"\w+([.:]\w+)*")
+_UNKNOWN = "*"
 _SITE_FOLDERS = {"site-packages", "dist-packages"}
 
 
@@ -144,13 +147,6 @@ def _find_library(root: Path, file: str) -> tuple[str, str] | None:
 
 def _list_metadata(root: Path) -> Sequence[Path]:
     return sorted((*root.glob("*.dist-info"), *root.glob("*.egg-info")))
-
-
-_IMPORTERS = {"import_module", "__import__"}
-_HYDRA_IMPORTERS = {"instantiate", "get_class", "get_method", "get_object"}
-_FILE_LOADERS = {"spec_from_file_location", "run_path"}
-_IMPORT_PATH = re.compile(r"\w+([.:]\w+)*")
-_UNKNOWN = "*"
 
 
 def list_computed_imports(source: bytes, package: str) -> tuple[list[str], bool]:

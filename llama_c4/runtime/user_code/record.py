@@ -4,9 +4,8 @@
     code/DIGEST/         a copy of one version's source files
 
 All versions of a target that affects training give the same results, because the user has accepted each edit. The
-record may come from someone else, so it is validated when it is read, and nothing in it is run here.
-
-Import the code that a run has recorded, under a private package name, so that it shadows no module of the user.
+record may come from someone else, so it is validated when it is read, and reading runs nothing.
+`register_recorded_package` makes a copy importable under a private name, so that it shadows no module of the user.
 """
 
 from __future__ import annotations

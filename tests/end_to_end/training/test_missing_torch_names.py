@@ -70,7 +70,7 @@ def train_without_compilation_hooks(overrides: list[str]) -> int:
         return train_main([*overrides, "training.total_tokens=384", "training.epoch_tokens=384"])
 
 
-def test_ranks_train_without_the_hooks_that_announce_compilation(micro: list[str], warm: WarmStart) -> None:
+def test_ranks_train_without_the_hooks_that_report_compilation(micro: list[str], warm: WarmStart) -> None:
     ranks = start_on_two_ranks(warm, train_without_compilation_hooks, micro)
     assert_success(ranks)
     assert ranks[0].output()[1].count("callback_handler") == 1

@@ -372,7 +372,7 @@ def work_slowly_and_then_hang() -> int:
     return 0
 
 
-def test_only_announced_work_and_compilation_may_exceed_the_timeout(warm: WarmStart) -> None:
+def test_only_long_operations_and_compilation_may_exceed_the_timeout(warm: WarmStart) -> None:
     assert_success(start_on_two_ranks(warm, work_slowly_and_then_hang))
 
 

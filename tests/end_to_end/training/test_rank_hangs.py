@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -158,27 +159,27 @@ WAITS = {
 }
 
 
-def wait_in_announced_work_for_a_stuck_rank(name: str) -> int:
+def wait_with_extended_timeout_for_a_stuck_rank(name: str) -> int:
     with pytest.raises(RankLostError, match="no rank has made progress"), init_distributed() as ranks:
         ranks.agree()
         if ranks.is_rank_zero:
             ranks._watchdog._stall_limit_seconds = 1.0
         else:
             ranks._watchdog.wait_for_failure(3600)
-        with ranks.translate_errors(), ranks.long_work():
+        with ranks.translate_errors(), ranks.extend_timeout():
             WAITS[name](ranks)
     return 0
 
 
 @pytest.mark.parametrize("name", WAITS)
-def test_waiting_for_a_stuck_rank_is_not_announced_work(name: str, warm: WarmStart) -> None:
-    assert_success(start_on_two_ranks(warm, wait_in_announced_work_for_a_stuck_rank, name))
+def test_waiting_for_a_stuck_rank_ignores_an_extended_timeout(name: str, warm: WarmStart) -> None:
+    assert_success(start_on_two_ranks(warm, wait_with_extended_timeout_for_a_stuck_rank, name))
 
 
 def test_failure_is_found_after_a_backlog_of_heartbeats() -> None:
     """A rank 0 that was frozen must know of an abort before it stores anything."""
     connection, peer = socket.socketpair()
-    dog = Watchdog(0, {1: connection}, ["a", "b"], 600.0)
+    dog = Watchdog(0, {1: connection}, ["a", "b"], 600.0, Mock(watchdog.Backend))
     dog.close()  # its thread must not read first
     with connection, peer:
         heartbeat = {"is_busy": False, "progress": 0, "location": "x" * 1000, "is_signalled": False}
@@ -187,13 +188,13 @@ def test_failure_is_found_after_a_backlog_of_heartbeats() -> None:
         assert dog.poll() == ("RankError", "aborted")
 
 
-def finish_announced_work_after_a_failure(marker: Path) -> int:
+def finish_long_operation_after_a_failure(marker: Path) -> int:
     with pytest.raises((ValueError, RankError)), init_distributed() as ranks:
         if not ranks.is_rank_zero:
             while not marker.exists():
                 time.sleep(0.01)
             raise ValueError
-        with ranks.long_work():
+        with ranks.extend_timeout():
             marker.touch()
             while ranks._watchdog._overtime_seconds < 2:
                 time.sleep(0.01)
@@ -202,8 +203,8 @@ def finish_announced_work_after_a_failure(marker: Path) -> int:
     return 0
 
 
-def test_announced_work_does_not_use_up_the_grace_period(warm: WarmStart, tmp_path: Path) -> None:
-    assert_success(start_on_two_ranks(warm, finish_announced_work_after_a_failure, tmp_path / "working"))
+def test_a_long_operation_does_not_use_up_the_grace_period(warm: WarmStart, tmp_path: Path) -> None:
+    assert_success(start_on_two_ranks(warm, finish_long_operation_after_a_failure, tmp_path / "working"))
 
 
 def suspend_for_longer_than_the_timeout() -> int:
@@ -290,7 +291,7 @@ STALLS = {
 def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
     name: str, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:
-    """The host notices the stuck collective only when it next reads a value, which may be in announced work."""
+    """The host notices the stuck collective only when it next reads a value, which may be under an extended timeout."""
     (overrides, *stall), folder = STALLS[name], tmp_path / "runs" / "micro"
     overrides = [*on_gpu, "logging.log_every=100", *overrides]
     assert_success(start_on_two_ranks(emulated, stall_nccl_and_resume, overrides, *stall, folder))

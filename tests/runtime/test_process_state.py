@@ -1,4 +1,4 @@
-"""Setting torchrun's environment variables."""
+"""Temporary changes of the environment."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from llama_c4.runtime.distributed.torchrun_env import override_environment
+from llama_c4.runtime.process_state import override_environment
 
 
 def test_overridden_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
