@@ -34,7 +34,7 @@ from torch import Tensor
 from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.schema import CustomScheduleConfig, PackedConfig, ParamGroupConfig, RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, ParamGroupConfig, RunConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.dynamics.estimators.directional_curvature import curvature_by_block
 from llama_c4.dynamics.estimators.gradient_noise import noise_scale
@@ -309,7 +309,7 @@ def build_threshold(
     if isinstance(config.lr_schedule, CustomScheduleConfig):  # a stored config must not decide which code runs
         return Threshold(math.nan, has_single_lr=False)
     plan, optim = build_run_plan(config), config.optim
-    if optimizer_state is not None and isinstance(config.topology, PackedConfig):
+    if optimizer_state is not None and config.topology.is_packed:
         optim = select_worker(optim, worker or 0)
     lr = build_lr_function(optim, config.lr_schedule, plan)(plan.update(max(update, 1) - 1))
     # A custom optimizer has no known threshold, and its class may no longer be importable.

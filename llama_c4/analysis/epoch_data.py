@@ -17,7 +17,7 @@ import torch
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import DataConfig, RunConfig
-from llama_c4.config.workers import broadcast_to_workers, data_seed, num_data_shards
+from llama_c4.config.workers import broadcast_to_workers, data_seed
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import SequenceStream, build_stream, open_group_stream
@@ -97,7 +97,7 @@ def open_epoch(
     max_updates = min(num_updates or plan.num_updates, plan.num_updates)
     first_epoch = takewhile(lambda update: update.epoch == 1, map(plan.update, range(max_updates)))
     updates = [range(update.first_sequence, update.end_sequence) for update in first_epoch]
-    num_workers = num_data_shards(config.topology)
+    num_workers = config.topology.num_data_shards
     seed = broadcast_to_workers(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
     if name == "seen":
         stream = build_stream(

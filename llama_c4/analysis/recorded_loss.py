@@ -47,7 +47,7 @@ def check_recorded_loss(
     Returns:
         A message for the user, or None if the run is not full-batch, the check is disabled or no loss was recorded.
     """
-    if not isinstance(config.trainer, FullBatchConfig) or config.trainer.rechecked_micro_batches == 0:
+    if not config.trainer.is_full_batch or config.trainer.rechecked_micro_batches == 0:
         return None
     losses = _recompute_micro_batch_loss(run_dir, update, config, config.trainer, cache, model, runtime)
     losses = losses or _recompute_training_sample_loss(run_dir, update, config.evaluation, cache, model, runtime)

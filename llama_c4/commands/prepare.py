@@ -102,7 +102,6 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
 def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     """Add overrides that shrink the token budget, and if needed the batch and warm-up, to fit the cached data."""
     from llama_c4.config.compose import compose_config
-    from llama_c4.config.workers import num_data_shards
     from llama_c4.data.cache import TokenCache
     from llama_c4.data.cache_match import count_usable_sequences
     from llama_c4.run.estimate import build_run_plan
@@ -111,7 +110,7 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     if config.data.fixed_tokens is not None:  # training repeats a fixed subset, so any budget fits
         return overrides
     cache, context_length = TokenCache.open(Path(config.data.cache_dir)), config.model.context_length
-    num_batch_shards = num_data_shards(config.topology)
+    num_batch_shards = config.topology.num_data_shards
     usable_sequences = count_usable_sequences(cache, config.data, context_length)
     if not usable_sequences and cache.train.num_sequences(context_length):  # too small for loader v2's shuffle
         overrides = [*overrides, "loader=v1"]

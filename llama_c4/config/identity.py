@@ -23,10 +23,8 @@ from llama_c4.config.schema import (
     AccumAdamWConfig,
     CustomModelConfig,
     CustomOptimConfig,
-    FullBatchConfig,
     LlamaConfig,
     ModelConfig,
-    PackedConfig,
     RunConfig,
     TopologyConfig,
 )
@@ -58,8 +56,7 @@ def _get_kind(key: str, leaf: Leaf, config: RunConfig) -> str:
         return "recipe"
     if key == "data.tokenizer" and config.training.init_from and is_local_tokenizer(cast("Any", config.data).tokenizer):
         return "machine"  # the source determines the token ids, and its folder may move
-    is_full_batch = isinstance(config.trainer, FullBatchConfig)
-    return "recipe" if is_full_batch and leaf.key == "training.micro_batch_size" else leaf.kind
+    return "recipe" if config.trainer.is_full_batch and leaf.key == "training.micro_batch_size" else leaf.kind
 
 
 def recipe_identity(config: RunConfig) -> str:
@@ -124,12 +121,12 @@ def _format_number(value: float | tuple[float, ...]) -> str:
 
 def _format_topology(topology: TopologyConfig) -> str:
     """Format the topology for a run name; empty for a single model."""
-    if not isinstance(topology, PackedConfig):
+    if not topology.is_packed:
         return ""
     rounds = f"-h{topology.local_steps}" if topology.local_steps > 1 else ""
     if topology.outer is not None:
         rounds += f"-olr{_format_number(topology.outer.lr)}-om{_format_number(topology.outer.momentum)}"
-    if topology.name == "identity":
+    if topology.has_independent_workers:
         return f"packed{topology.num_workers}-identity-{topology.streams}{rounds}-"
     adaptive = "-ac" if topology.adaptive_consensus is not None else ""
     is_diloco = topology.name == "complete" and topology.outer is not None

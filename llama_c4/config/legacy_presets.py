@@ -23,7 +23,7 @@ from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_D
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder, select_settings
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -131,7 +131,7 @@ def find_legacy_run(
         job_num: `hydra.job.num` for a job of a sweep.
     """
     superseded = list_superseded_defaults(config, overrides)
-    is_small_full_batch = isinstance(config.trainer, FullBatchConfig) and config.training.micro_batch_size < 4
+    is_small_full_batch = config.trainer.is_full_batch and config.training.micro_batch_size < 4
     if is_small_full_batch and get_selected_choices(overrides)["runtime"] == "cpu":
         # runtime=cpu used to raise the micro-batch size to 4, and that size is part of a full-batch run's recipe.
         superseded.append("training.micro_batch_size=4")

@@ -827,6 +827,18 @@ class SyncConfig:
     name: Literal["sync"] = recipe()
     """Training topology. sync trains one model. Select it with topology=CHOICE."""
 
+    # The answers of a single model to the questions that `PackedConfig` defines.
+    is_mixing = has_independent_workers = has_outer_optimizer = False
+    num_data_shards = 1
+    adaptive_start_frac = None
+
+    @property
+    def is_packed(self) -> Literal[False]:
+        return False
+
+    def is_mid_round(self, num_updates: int) -> bool:
+        return False
+
 
 @frozen
 class AdaptiveConsensusConfig:
@@ -896,6 +908,40 @@ class PackedConfig:
     topology.scheme=atc. null mixes the parameters as they are.
     """
 
+    @property
+    def is_packed(self) -> Literal[True]:
+        """True if the run has workers instead of a single model."""
+        return True
+
+    @property
+    def is_mixing(self) -> bool:
+        """True if workers average their parameters."""
+        return self.name != "identity"
+
+    @property
+    def has_independent_workers(self) -> bool:
+        """True if each worker is a run of its own, so that their mean is not meaningful."""
+        return not self.is_mixing
+
+    @property
+    def has_outer_optimizer(self) -> bool:
+        return self.outer is not None
+
+    @property
+    def num_data_shards(self) -> int:
+        """The number of workers that split each batch, or 1 if every worker reads whole batches."""
+        return self.num_workers if self.streams == "split" else 1
+
+    @property
+    def adaptive_start_frac(self) -> float | None:
+        """The fraction of the run after which mixing depends on the learning rate, or None if it never does."""
+        adaptive = self.adaptive_consensus
+        return adaptive.start_frac if adaptive is not None and adaptive.p > 0 else None
+
+    def is_mid_round(self, num_updates: int) -> bool:
+        """Check whether a run of this length ends within a round, and so mixes where a longer run does not."""
+        return num_updates % self.local_steps != 0
+
 
 TopologyConfig = Annotated[SyncConfig | PackedConfig, Field(discriminator="name")]
 
@@ -909,6 +955,10 @@ class StochasticConfig:
 
     name: Literal["stochastic"] = recipe(before="stochastic")
     """Training mode: mini-batch (stochastic) or full-batch. Select it with trainer=CHOICE."""
+
+    @property
+    def is_full_batch(self) -> Literal[False]:
+        return False
 
 
 @frozen
@@ -929,6 +979,10 @@ class FullBatchConfig:
     """Maximum number of micro-batches whose loss is recomputed on resume and compared with the recorded value. null
     checks all recorded losses.
     """
+
+    @property
+    def is_full_batch(self) -> Literal[True]:
+        return True
 
 
 TrainerConfig = Annotated[StochasticConfig | FullBatchConfig, Field(discriminator="name")]
@@ -1249,3 +1303,13 @@ class RunConfig:
     """Auxiliary losses, by name. They add to the gradient, but never to a reported loss."""
     callbacks: Annotated[dict[str, CallbackConfig], observation(before={})] = _no_entries()
     """Callbacks, by name."""
+
+    @property
+    def has_divisible_batch(self) -> bool:
+        """True if a batch may be divided freely among ranks and micro-batches, as in ordinary data parallelism."""
+        return not self.topology.is_packed and not self.trainer.is_full_batch
+
+    @property
+    def has_fixed_micro_batch_size(self) -> bool:
+        """True if the micro-batch size affects the result or follows from the batch size, so it cannot be tuned."""
+        return self.trainer.is_full_batch or self.topology.num_data_shards > 1

@@ -7,14 +7,14 @@ from collections.abc import Collection
 from typing import Any, TypeVar, cast
 
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.schema import PackedConfig, RuntimeConfig, TopologyConfig
+from llama_c4.config.schema import RuntimeConfig, TopologyConfig
 
 T = TypeVar("T")
 
 
 def num_workers(topology: TopologyConfig) -> int | None:
     """Return the number of packed workers, or None for a single model."""
-    return topology.num_workers if isinstance(topology, PackedConfig) else None
+    return topology.num_workers if topology.is_packed else None
 
 
 def select_rank_workers(num_workers: int, rank: int, world_size: int) -> range:
@@ -26,11 +26,6 @@ def select_rank_workers(num_workers: int, rank: int, world_size: int) -> range:
     if num_workers % world_size:
         raise ValueError(f"{world_size} ranks cannot hold equal shares of {num_workers} workers")
     return range(rank * num_workers // world_size, (rank + 1) * num_workers // world_size)
-
-
-def num_data_shards(topology: TopologyConfig) -> int:
-    """Return the number of workers that split each batch, or 1 if every worker reads whole batches."""
-    return topology.num_workers if isinstance(topology, PackedConfig) and topology.streams == "split" else 1
 
 
 def derive_micro_batch_size(settings: dict[str, Any], overridden: Collection[str]) -> None:
@@ -101,7 +96,7 @@ def check_worker(topology: TopologyConfig, worker: int, *, source: object) -> No
     Raises:
         ConfigError: The run is not packed, or has fewer workers.
     """
-    if not isinstance(topology, PackedConfig):
+    if not topology.is_packed:
         raise ConfigError(
             f"--worker={worker}: {source} is a single model (topology.name={topology.name}). Remove --worker."
         )
@@ -123,7 +118,7 @@ def check_model_selection(topology: TopologyConfig, worker: int | None, *, sourc
     Raises:
         CheckpointError: The workers are independent and none is selected.
     """
-    if isinstance(topology, PackedConfig) and topology.name == "identity" and worker is None:
+    if topology.is_packed and not topology.is_mixing and worker is None:
         raise CheckpointError(
             f"{source}: topology.name=identity trained independent models, so their mean is not meaningful. Select one "
             f"with --worker 0 to {topology.num_workers - 1} (in Python: worker=…)."

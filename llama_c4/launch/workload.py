@@ -168,7 +168,7 @@ class Workload:
         Of the new runs that differ only in seeds and real-valued settings, only the first is built. Runs that will
         train on another machine get only the checks that need no device.
         """
-        from llama_c4.run.startup import rehearse_run
+        from llama_c4.run.startup import dry_run_startup
 
         run_inputs, errors = self.check()
         unread_inputs, labelled_errors, by_structure = iter(run_inputs), [], dict[object, list[str]]()
@@ -178,7 +178,7 @@ class Workload:
                     continue
                 key = state.folder if state.folder.exists() else (inputs is None, _describe_structure(state.config))
                 if key not in by_structure:
-                    by_structure[key] = rehearse_run(
+                    by_structure[key] = dry_run_startup(
                         state, inputs, is_local=self.is_local, is_queued=bool(self.cluster)
                     )
                 labelled_errors += [(f"{stage}: {run.label}", error) for error in by_structure[key]]

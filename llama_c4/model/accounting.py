@@ -15,7 +15,6 @@ from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     CustomModelConfig,
-    FullBatchConfig,
     LlamaConfig,
     ModelConfig,
     SpeedrunConfig,
@@ -320,7 +319,7 @@ def estimate_additional_memory_bytes(
         measured: Names of the `dynamics` settings that are enabled for at least one update.
     """
     element_bytes = 8 if precision == "float64" else 4
-    accumulator_bytes = ACCUMULATOR_BYTES[trainer.accumulator] if isinstance(trainer, FullBatchConfig) else 0
+    accumulator_bytes = ACCUMULATOR_BYTES[trainer.accumulator] if trainer.is_full_batch else 0
     return (
         accumulator_bytes + element_bytes * max((DYNAMICS_COPIES[name] for name in measured), default=0)
     ) * num_parameters(config)

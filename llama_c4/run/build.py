@@ -23,7 +23,6 @@ from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
     CustomModelConfig,
     EvaluationConfig,
-    FullBatchConfig,
     PackedConfig,
     RunConfig,
     SpeedrunConfig,
@@ -33,7 +32,6 @@ from llama_c4.config.validation.rules import list_cuda_graph_obstacles
 from llama_c4.config.workers import (
     broadcast_to_workers,
     data_seed,
-    num_data_shards,
     num_workers,
     require_scalar,
     select_rank_workers,
@@ -88,7 +86,7 @@ def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -
     This is `training.micro_batch_size`, capped at a rank's share of the batch. Full-batch runs are not capped, because
     their micro-batch size is part of the recipe. Packed workers have the same micro-batches on any number of ranks.
     """
-    if isinstance(config.trainer, FullBatchConfig):
+    if config.trainer.is_full_batch:
         return config.training.micro_batch_size
     batch_sequences = config.training.batch_tokens // config.model.context_length
     return min(config.training.micro_batch_size, -(-batch_sequences // _count_batch_shards(config, ranks)))
@@ -97,13 +95,13 @@ def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -
 def count_micro_step_sequences(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
     """Count the sequences that a full micro-step reads, over all ranks and workers that split the stream."""
     return (
-        resolve_micro_batch_size(config, ranks) * _count_batch_shards(config, ranks) * num_data_shards(config.topology)
+        resolve_micro_batch_size(config, ranks) * _count_batch_shards(config, ranks) * config.topology.num_data_shards
     )
 
 
 def _count_batch_shards(config: RunConfig, ranks: Ranks) -> int:
     """Count the ranks that split one model's batch. With packed workers, the ranks split the workers instead."""
-    return 1 if isinstance(config.topology, PackedConfig) else ranks.size
+    return 1 if config.topology.is_packed else ranks.size
 
 
 def set_up_run(
@@ -158,10 +156,10 @@ def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPl
         context_length=plan.context_length,
         total_sequences=plan.total_sequences,
         device=runtime.device,
-        num_workers=num_data_shards(topology),
+        num_workers=topology.num_data_shards,
         is_full_batch=is_batch_whole_set(config.data, config.training),
     )
-    if not isinstance(topology, PackedConfig):
+    if not topology.is_packed:
         stream = open_stream(seed=require_scalar(seed))
         if ranks.size == 1:
             return stream
@@ -309,7 +307,7 @@ def build_engine(
         CheckpointError: The weights do not fit the model.
         ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
-    if isinstance(config.topology, PackedConfig):
+    if config.topology.is_packed:
         return build_packed_engine(config, config.topology, runtime, plan, weights=weights)
     model = build_run_model(config, runtime, initialize=weights is None)
     if weights is not None:  # before building the optimizer, which may copy them
@@ -320,7 +318,7 @@ def build_engine(
     grad_clip = require_scalar(config.optim.grad_clip)
     micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)
     shape = (micro_batch_size, config.model.context_length)
-    if not isinstance(config.trainer, FullBatchConfig):
+    if not config.trainer.is_full_batch:
         engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
         return engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
     trainable = [p for p in model.parameters() if p.requires_grad]
@@ -378,7 +376,7 @@ def build_packed_engine(
             packed.adaptive_consensus, plan, build_lr_function(config.optim, config.lr_schedule, plan)
         ),
         scheme=packed.scheme,
-        is_mixing=packed.name != "identity",
+        is_mixing=packed.is_mixing,
         lrs=lrs or build_worker_lrs(config.optim, packed.num_workers),
         grad_clips=broadcast_to_workers(config.optim.grad_clip, packed.num_workers),
         micro_batch_shape=(len(workers), config.training.micro_batch_size, config.model.context_length),
@@ -403,10 +401,8 @@ def select_validated_models(topology: TopologyConfig, evaluation: EvaluationConf
     A packed run validates the mean of its workers' weights, and also each worker if `evaluation.per_worker` is set. If
     the workers are independent (no gossip averaging), only the individual workers are validated.
     """
-    if not isinstance(topology, PackedConfig):
-        return ValidationScope()
-    is_mixing = topology.name != "identity"
-    return ValidationScope(mean_model=is_mixing, per_worker=not is_mixing or evaluation.per_worker is True)
+    are_independent = topology.has_independent_workers
+    return ValidationScope(mean_model=not are_independent, per_worker=are_independent or evaluation.per_worker is True)
 
 
 def describe_tuning_setup(config: RunConfig, runtime: Runtime) -> str:

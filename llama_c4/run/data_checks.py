@@ -20,7 +20,6 @@ from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
-from llama_c4.config.workers import num_data_shards
 from llama_c4.data.cache import TokenCache, format_missing_cache
 from llama_c4.data.cache_code import check_cache_code
 from llama_c4.data.cache_match import check_cache, check_document_token, find_capacity_error, find_source_changes
@@ -143,7 +142,7 @@ def _open_sufficient_cache(config: RunConfig, plan: TrainingPlan, overrides: Seq
         config.data,
         needed_sequences=plan.total_sequences,
         context_length=config.model.context_length,
-        num_workers=num_data_shards(config.topology),
+        num_workers=config.topology.num_data_shards,
         budget=" ".join([*_build_budget_resets(overrides), TOTAL_TOKENS_KEY]),
         budget_multiplier=_compute_budget_multiplier(overrides, plan.total_targets),
         command=partial(format_prepare_command, overrides),

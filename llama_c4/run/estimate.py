@@ -13,13 +13,11 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     CustomModelConfig,
     DataConfig,
-    FullBatchConfig,
-    PackedConfig,
     RunConfig,
     TrainingConfig,
 )
 from llama_c4.config.validation.rules import list_measured_dynamics
-from llama_c4.config.workers import num_data_shards, num_workers, should_batch_workers, should_compile
+from llama_c4.config.workers import num_workers, should_batch_workers, should_compile
 from llama_c4.config.world import world_size
 from llama_c4.model.accounting import (
     choose_loss,
@@ -60,7 +58,7 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
         config.training,
         num_parameters=num_budget_parameters(config.model),
         context_length=config.model.context_length,
-        num_workers=num_data_shards(config.topology),
+        num_workers=config.topology.num_data_shards,
     )
     misaligned_end = next((end for end in plan.boundaries if end % plan.batch_sequences), None)
     if is_batch_whole_set(config.data, config.training) and misaligned_end is not None:
@@ -86,7 +84,7 @@ def describe_workload(config: RunConfig) -> str:
     if workers is not None:
         shape = f"{workers} workers of {shape}"
     batch = f"updates of {config.training.batch_tokens} targets"
-    if isinstance(config.trainer, FullBatchConfig):  # this trainer's micro-batch size cannot be tuned
+    if config.trainer.is_full_batch:  # this trainer's micro-batch size cannot be tuned
         batch += " in full batches"
     return f"{shape}, {batch}"
 
@@ -96,17 +94,9 @@ def is_batch_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
     return data.fixed_tokens == training.batch_tokens
 
 
-def is_mid_round(config: RunConfig, num_updates: int) -> bool:
-    """Check whether this many updates are not a whole number of rounds of local steps.
-
-    A run of that length mixes after its last update, where a longer run does not.
-    """
-    return isinstance(config.topology, PackedConfig) and num_updates % config.topology.local_steps != 0
-
-
 def estimate_outer_state_bytes(config: RunConfig) -> int:
     """Estimate the size of one worker's outer optimizer state: two copies of the parameters, if it has one."""
-    if not isinstance(config.topology, PackedConfig) or config.topology.outer is None:
+    if not config.topology.has_outer_optimizer:
         return 0
     return 2 * (8 if config.runtime.precision == "float64" else 4) * num_parameters(config.model)
 
@@ -136,7 +126,7 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     precision = _assume_precision(config, device_type)
     measurements = list_measured_dynamics(config.dynamics)
     batch_sequences = max(1, config.training.batch_tokens // config.model.context_length)
-    if not isinstance(config.topology, PackedConfig) and config.trainer.name != "full_batch":
+    if config.has_divisible_batch:
         batch_sequences = -(-batch_sequences // world_size(config.runtime))  # a rank's share
     training_bytes = estimate_memory_bytes(
         config.model,
@@ -175,8 +165,7 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
 
 def _estimate_bucket_bytes(config: RunConfig) -> int:
     """Estimate the size of DDP's buckets. A rank accumulates its gradients outside them until the last micro-step."""
-    is_sync = not isinstance(config.topology, PackedConfig) and not isinstance(config.trainer, FullBatchConfig)
-    if not is_sync or world_size(config.runtime) == 1:
+    if not config.has_divisible_batch or world_size(config.runtime) == 1:
         return 0
     return (8 if config.runtime.precision == "float64" else 4) * num_parameters(config.model)
 
@@ -189,7 +178,7 @@ def _count_rank_workers(config: RunConfig) -> int:
 def _count_exchange_rows(config: RunConfig) -> int:
     """Bound the number of models that a rank with packed workers receives in one update."""
     topology, rank_workers = config.topology, _count_rank_workers(config)
-    if not isinstance(topology, PackedConfig) or world_size(config.runtime) == 1 or topology.name == "identity":
+    if not topology.is_packed or not topology.is_mixing or world_size(config.runtime) == 1:
         return 0
     if topology.name == "complete":  # the buffer of the all-reduce
         return 1

@@ -13,10 +13,17 @@ from typing import Any, cast, final
 import numpy as np
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
-from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
 from llama_c4.model.language_model import LanguageModel
+from llama_c4.run.checkpointing import (
+    build_checkpoint_header,
+    build_checkpointing,
+    build_components,
+    build_logger,
+    hash_weights,
+)
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.data_parallel.coordination import RankZeroProbe
 from llama_c4.run.extensions import CALLBACKS_COMPONENT
@@ -30,13 +37,6 @@ from llama_c4.run.samples import write_samples
 from llama_c4.run.shared_trunk import TrunkSharing
 from llama_c4.run.sources.start import Start
 from llama_c4.run.startup import describe_run
-from llama_c4.run.storage import (
-    build_checkpoint_header,
-    build_checkpointing,
-    build_components,
-    build_logger,
-    hash_weights,
-)
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.stop_signals import Stopped
@@ -194,7 +194,7 @@ class Run(Replica):
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None:
         """Check that a full-batch run is reproducible, and calibrate its gradient accumulator."""
         trainer = self.config.trainer
-        assert isinstance(trainer, FullBatchConfig)
+        assert trainer.is_full_batch
         with self.ranks.rank_zero_work():
             check_reproducibility(
                 engine,

@@ -13,9 +13,9 @@ from llama_c4.config.compose import compose_defaults
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import format_override
-from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
-from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.config.workers import num_workers
 from llama_c4.run.estimate import estimate_run_memory, estimate_validation_memory
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.hardware.memory import read_total_memory
@@ -124,7 +124,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget_bytes: float) -> st
         has_preset = runtime.device.type == "cpu" and settings.get(MICRO_BATCH_KEY, 0) >= 4
         return f"set {_format(settings)}" + (" (runtime=cpu sets 4, the fastest on most CPUs)" if has_preset else "")
     if settings := next(filter(fits, _list_smaller_micro_batches(config)), None):
-        if (workers := num_data_shards(config.topology)) > 1:
+        if (workers := config.topology.num_data_shards) > 1:
             settings["training.batch_tokens"] = workers * settings[MICRO_BATCH_KEY] * config.model.context_length
         return f"set {_format(settings)}, which changes the recipe"
     if config.evaluation.context_length and fits({"evaluation.context_length": None}):
@@ -135,7 +135,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget_bytes: float) -> st
 def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:
     """Yield settings that save memory without changing the recipe, best first. The first is empty (no change)."""
     sequential_workers = {BATCH_WORKERS_KEY: False} if runtime.batch_workers and num_workers(config.topology) else {}
-    has_fixed_size = isinstance(config.trainer, FullBatchConfig) or num_data_shards(config.topology) > 1
+    has_fixed_size = config.has_fixed_micro_batch_size
     for recompute in ({}, {RECOMPUTE_KEY: True}):
         for micro_batch in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
             yield {**micro_batch, **recompute}

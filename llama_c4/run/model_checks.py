@@ -17,7 +17,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
-from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
 from llama_c4.model.custom import EXTRA_STATE, CustomModel
@@ -244,7 +244,7 @@ class _ModelCheck:
                 "the logits depend on state outside its state_dict, so the run cannot resume exactly. Keep such state "
                 "in a persistent buffer or in get_extra_state, and use the global random number generators."
             )
-        if not isinstance(self._config.trainer, FullBatchConfig):
+        if not self._config.trainer.is_full_batch:
             return
         if self._differ(*(self._compute_logits(self._tokens, training=True, keeps_buffers=False) for _ in range(2))):
             raise ConfigError(

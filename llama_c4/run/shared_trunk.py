@@ -15,8 +15,8 @@ from typing import Any, final
 from llama_c4.config.errors import CheckpointError, DivergedError, RankError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.checkpointing import hash_weights
 from llama_c4.run.probes import SharedContext, Trainable
-from llama_c4.run.storage import hash_weights
 from llama_c4.run.trunk_rules import (
     TRUNK_INFO_FILE,
     Trunk,

@@ -33,6 +33,7 @@ from llama_c4.run.build import (
     resolve_micro_batch_size,
     set_up_run,
 )
+from llama_c4.run.checkpointing import check_latest_checkpoint
 from llama_c4.run.checks import collect_errors
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.data_parallel.coordination import compare_runtimes, compare_weights
@@ -44,7 +45,6 @@ from llama_c4.run.probes import SharedContext
 from llama_c4.run.sources.read import Source
 from llama_c4.run.sources.start import Start, open_start
 from llama_c4.run.state import RunState
-from llama_c4.run.storage import check_latest_checkpoint
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
@@ -183,7 +183,7 @@ def assemble_run(state: RunState, config: RunConfig, inputs: RunInputs, runtime:
         yield assembly
 
 
-def rehearse_run(state: RunState, inputs: RunInputs | None, *, is_local: bool, is_queued: bool) -> list[str]:
+def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool, is_queued: bool) -> list[str]:
     """Take a run's steps up to the claim of its folder, and return their errors.
 
     Args:

@@ -25,7 +25,7 @@ from llama_c4.run.code_changes import (
     record_run_code,
     take_run_snapshots,
 )
-from llama_c4.run.estimate import build_run_plan, is_mid_round
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.atomic_io import move_aside, read_json
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.outcome import JobState
@@ -177,7 +177,9 @@ def _can_extend(config: RunConfig, folder: Path) -> bool:
         saved.lr_schedule, batch_tokens=saved.training.batch_tokens, total_targets=plan.total_targets
     )
     if (folder / RESULT_FILE).exists() and (
-        last_extensible != plan.total_targets or is_mid_round(saved, plan.num_updates) or not list_checkpoints(folder)
+        last_extensible != plan.total_targets
+        or saved.topology.is_mid_round(plan.num_updates)
+        or not list_checkpoints(folder)
     ):
         return False
     return plan.total_targets < build_run_plan(config).total_targets

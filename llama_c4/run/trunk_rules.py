@@ -25,7 +25,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import diff_settings, select_settings
-from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig, WsdConfig
+from llama_c4.config.schema import RunConfig, WsdConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
@@ -90,9 +90,7 @@ def find_obstacle(config: RunConfig) -> str | None:
         ),
         "callbacks and auxiliary losses can read the budget and write files": config.callbacks or config.aux_losses,
         "a trunk does not contain dynamics records": list_measured_dynamics(config.dynamics),
-        "a trunk does not contain the micro-batch records of full-batch training": (
-            isinstance(config.trainer, FullBatchConfig)
-        ),
+        "a trunk does not contain the micro-batch records of full-batch training": config.trainer.is_full_batch,
         "the run starts from training.init_from or training.branch_from": config.training.source_digest,
     }
     reason = next((reason for reason, applies in obstacles.items() if applies), None)
@@ -107,8 +105,8 @@ def _find_last_update(config: RunConfig) -> int:
     )
     # The run's last update is excluded: it may be shortened, and it always ends an epoch and a logging window.
     last = bisect_right(range(plan.num_updates - 1), stable_targets or 0, key=lambda i: plan.update(i).end_targets)
-    if isinstance(config.topology, PackedConfig) and (adaptive := config.topology.adaptive_consensus) and adaptive.p:
-        return min(last, math.ceil(Fraction(str(adaptive.start_frac)) * plan.num_updates))
+    if (start_frac := config.topology.adaptive_start_frac) is not None:
+        return min(last, math.ceil(Fraction(str(start_frac)) * plan.num_updates))
     return last
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from llama_c4.run.packed_runs import run_pack
+from llama_c4.run.pack import run_pack
 
 TIMES = (
     *("seconds", "targets_per_second", "elapsed_targets_per_second"),

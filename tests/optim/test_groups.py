@@ -9,7 +9,7 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.packed_runs import compute_pack_key
+from llama_c4.config.pack import compute_pack_key
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.group_lrs import has_single_lr, set_lr
 from llama_c4.optim.lr_schedule import build_lr_function

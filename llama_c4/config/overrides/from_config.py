@@ -15,7 +15,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import ENTRY_SCHEMAS, to_schema_key
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.group_choices import find_variant_choice
-from llama_c4.config.schema import PackedConfig, RunConfig, TopologyConfig
+from llama_c4.config.schema import RunConfig, TopologyConfig
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 
 _FOLDER_KEYS = "run."
@@ -94,7 +94,7 @@ def _infer_choices(config: RunConfig) -> list[str]:
 
 
 def _infer_topology_choice(topology: TopologyConfig) -> str:
-    if not isinstance(topology, PackedConfig) or topology.name == "identity":
+    if not topology.is_packed or not topology.is_mixing:
         return topology.name
     if topology.outer is not None:
         return "diloco"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import CustomModelConfig, PackedConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, RunConfig
 
 
 def list_single_model_parts(config: RunConfig) -> list[str]:
@@ -19,7 +19,7 @@ def list_single_model_parts(config: RunConfig) -> list[str]:
 
 def check_custom_parts(config: RunConfig) -> Iterator[str]:
     topology, runtime = config.topology, config.runtime
-    for part in list_single_model_parts(config) if isinstance(topology, PackedConfig) else ():
+    for part in list_single_model_parts(config) if topology.is_packed else ():
         yield (
             f"{part}: needs a single model, but packed workers (topology.name={topology.name}) run as one built-in "
             "Llama with a worker axis. Select topology=sync."

@@ -18,7 +18,6 @@ from llama_c4.config.schema import (
     MuonConfig,
     NorMuonConfig,
     OptimConfig,
-    PackedConfig,
     ParamGroupConfig,
     Role,
     RunConfig,
@@ -59,7 +58,7 @@ def check_param_groups(config: RunConfig) -> Iterator[str]:
             yield f"{key} changes nothing. Set {key}.lr_ratio, lr, weight_decay, _target_ or an option, or {key}=null."
         if group.class_path is None:
             yield from _check_options(key, group, optim)
-        if not isinstance(topology, PackedConfig):
+        if not topology.is_packed:
             continue
         if group.class_path is not None:
             yield (

@@ -31,10 +31,8 @@ from llama_c4.config.schema import (
     DynamicsConfig,
     DynamicsName,
     FilesConfig,
-    FullBatchConfig,
     LlamaConfig,
     MarkovConfig,
-    PackedConfig,
     RunConfig,
     ScheduledMomentumConfig,
     SpeedrunConfig,
@@ -95,6 +93,10 @@ class _ReadRecorder:
 
     def __getattribute__(self, name: str) -> Any:
         section, prefix, read_keys = object.__getattribute__(self, "_state")
+        if not name.startswith("__") and name not in vars(section) and hasattr(type(section), name):
+            read_keys.add(f"{prefix}name")  # the section's class answers, and `name` selects the class
+            if isinstance(attribute := getattr(type(section), name, None), property):
+                return attribute.__get__(self)
         if is_dataclass(value := getattr(section, name)) and name != "__class__":
             return _ReadRecorder(value, f"{prefix}{name}.", read_keys)
         names = {"__class__": ["name"], "__dict__": vars(section), "class_path": [name, "_target_"]}.get(name, [name])
@@ -125,7 +127,7 @@ def check_attention(config: RunConfig) -> Iterator[str]:
                 f"model.document_begin={model.document_begin}: expected a token id below "
                 f"model.vocab_size={model.vocab_size}. Use the cache's eos_id."
             )
-        if isinstance(config.topology, PackedConfig):
+        if config.topology.is_packed:
             yield (
                 f"topology.name={config.topology.name}: model.name=speedrun does not support packed workers. Select "
                 "topology=sync or model=20m."
@@ -190,7 +192,7 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
             f"data.fixed_tokens={fixed_tokens}: must be a multiple of model.context_length={length}. "
             f"Set data.fixed_tokens={max(1, round(fixed_tokens / length)) * length}."
         )
-    elif fixed_tokens is not None and batch > fixed_tokens and not isinstance(config.trainer, FullBatchConfig):
+    elif fixed_tokens is not None and batch > fixed_tokens and not config.trainer.is_full_batch:
         yield (
             f"training.batch_tokens={batch} exceeds data.fixed_tokens={fixed_tokens}, so an update would repeat "
             f"targets. Set training.batch_tokens={fixed_tokens} (the full batch) or less."
@@ -200,9 +202,9 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
             f"data.passes={config.data.passes} has no effect with data.fixed_tokens={fixed_tokens}, because the fixed "
             "set repeats until the budget is used. Set data.passes=1."
         )
-    if not isinstance(config.trainer, FullBatchConfig):
+    if not config.trainer.is_full_batch:
         return
-    if isinstance(topology, PackedConfig):
+    if topology.is_packed:
         yield (
             f"trainer=full_batch trains one model, but topology.name={topology.name} has {topology.num_workers} "
             "workers. Select topology=sync or trainer=stochastic."
@@ -223,12 +225,12 @@ def check_measurements(config: RunConfig) -> Iterator[str]:
     """Reject measurements that need a single model or a fixed set, if the run has none."""
     tolerance, topology = config.evaluation.forward_tolerance, config.topology
     enabled = [f"dynamics.{name}" for name in list_measured_dynamics(config.dynamics)]
-    if tolerance is not None and isinstance(topology, PackedConfig):
+    if tolerance is not None and topology.is_packed:
         yield (
             f"evaluation.forward_tolerance={tolerance:g}: compares the forward passes of one model, but packed workers "
             "share one pass. Set evaluation.forward_tolerance=null, or select topology=sync."
         )
-    if enabled and isinstance(topology, PackedConfig):
+    if enabled and topology.is_packed:
         yield (
             f"{', '.join(enabled)}: dynamics are measured on one model, but topology.name={topology.name} trains "
             "packed workers. Select dynamics=off or topology=sync."
@@ -269,11 +271,7 @@ def check_extension(config: RunConfig) -> Iterator[str]:
         )
     if config.data.loader == "v1":
         yield f"{prefix} the data order of data.loader=v1 depends on it. Select loader=v2."
-    if (
-        isinstance(topology, PackedConfig)
-        and topology.adaptive_consensus is not None
-        and topology.adaptive_consensus.p > 0
-    ):
+    if topology.is_packed and topology.adaptive_consensus is not None and topology.adaptive_consensus.p > 0:
         yield (
             f"{prefix} topology.adaptive_consensus.p={topology.adaptive_consensus.p} makes the mixing strength depend "
             "on it. Set topology.adaptive_consensus=null."
@@ -365,7 +363,7 @@ def check_cuda_graph(config: RunConfig) -> Iterator[str]:
 def check_data_parallel(config: RunConfig) -> Iterator[str]:
     yield from check_processes(config.runtime)
     num_processes = world_size(config.runtime)
-    if isinstance(config.topology, PackedConfig) and (workers := config.topology.num_workers) % num_processes:
+    if config.topology.is_packed and (workers := config.topology.num_workers) % num_processes:
         divisors = ", ".join(str(size) for size in range(1, workers + 1) if workers % size == 0)
         yield (
             f"{describe_world(config.runtime)}: every rank holds the same number of packed workers, so the number of "
@@ -375,12 +373,12 @@ def check_data_parallel(config: RunConfig) -> Iterator[str]:
 
 def measures_micro_batches(trainer: TrainerConfig, dynamics: DynamicsConfig) -> bool:
     """Check whether a measurement needs the gradient of every micro-batch of a full-batch update."""
-    return isinstance(trainer, FullBatchConfig) and "noise" in list_measured_dynamics(dynamics)
+    return trainer.is_full_batch and "noise" in list_measured_dynamics(dynamics)
 
 
 def check_matrix_optimizer(config: RunConfig) -> Iterator[str]:
     optim, topology = config.optim, config.topology
-    if isinstance(optim, CustomOptimConfig) and isinstance(topology, PackedConfig):
+    if isinstance(optim, CustomOptimConfig) and topology.is_packed:
         yield (
             f"optim={optim.name}: packed workers (topology.name={topology.name}) need a built-in optimizer, not the "
             f"class {optim.class_path}. Select topology=sync, or a built-in optimizer such as optim=adamw or muon."
@@ -485,7 +483,7 @@ def check_padded_rows(config: RunConfig) -> Iterator[str]:
         f"data.fixed_tokens={data.fixed_tokens}": data.fixed_tokens and "data.fixed_tokens=null",
         f"evaluation.context_length={length}": length not in (None, config.model.context_length)
         and "evaluation.context_length=null",
-        f"topology.name={config.topology.name}": isinstance(config.topology, PackedConfig) and "topology=sync",
+        f"topology.name={config.topology.name}": config.topology.is_packed and "topology=sync",
         "runtime.cuda_graph=true": config.runtime.cuda_graph is True and "runtime.cuda_graph=false",
         **{f"dynamics.{name}": "dynamics=off" for name in list_measured_dynamics(config.dynamics)[:1]},
     }

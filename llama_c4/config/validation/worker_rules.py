@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import PackedConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 
 
 def check_per_worker_lists(config: RunConfig) -> Iterator[str]:
     """Require a packed topology for list-valued settings, and one entry per worker."""
     topology, seed = config.topology, config.runtime.seed
     lists = {f"optim.{name}": value for name, value in vars(config.optim).items() if isinstance(value, tuple)}
-    if isinstance(seed, tuple) and not (isinstance(topology, PackedConfig) and topology.streams != "separate"):
+    if isinstance(seed, tuple) and not (topology.is_packed and topology.streams != "separate"):
         lists["runtime.seed"] = seed  # otherwise `check_worker_streams` rejects a list of any length
-    if not isinstance(topology, PackedConfig):
+    if not topology.is_packed:
         if lists:
             settings = ", ".join(f"{key}={format_value(value)}" for key, value in lists.items())
             yield (
@@ -38,7 +38,7 @@ def check_per_worker_lists(config: RunConfig) -> Iterator[str]:
 def check_batch_size(config: RunConfig) -> Iterator[str]:
     """Require a batch of whole sequences. Workers that split a batch must get exactly one micro-batch each."""
     topology, batch, length = config.topology, config.training.batch_tokens, config.model.context_length
-    if not isinstance(topology, PackedConfig) or topology.streams != "split":
+    if not topology.is_packed or topology.streams != "split":
         if batch % length:
             nearest_sizes = [n * length for n in (batch // length, batch // length + 1) if n > 0]
             yield (
@@ -71,9 +71,9 @@ def check_batch_size(config: RunConfig) -> Iterator[str]:
 
 def check_worker_streams(config: RunConfig) -> Iterator[str]:
     topology, seed = config.topology, config.runtime.seed
-    if not isinstance(topology, PackedConfig):
+    if not topology.is_packed:
         return
-    if topology.streams != "split" and topology.name != "identity":
+    if topology.streams != "split" and topology.is_mixing:
         yield (
             f"topology.streams={topology.streams}: requires independent workers, but topology.name={topology.name} "
             "mixes them. Set topology.streams=split or topology.name=identity."
@@ -94,17 +94,17 @@ def check_worker_streams(config: RunConfig) -> Iterator[str]:
 
 def check_mixing(config: RunConfig) -> Iterator[str]:
     topology = config.topology
-    if not isinstance(topology, PackedConfig):
+    if not topology.is_packed:
         return
     if error := check_num_workers(topology.name, topology.num_workers):
         yield error
-    if topology.name == "identity" and (adaptive := topology.adaptive_consensus) is not None:
+    if topology.has_independent_workers and (adaptive := topology.adaptive_consensus) is not None:
         yield (
             f"topology.adaptive_consensus={{start_frac:{adaptive.start_frac},p:{adaptive.p}}} has no effect with "
             "topology.name=identity, which never mixes. Set topology.adaptive_consensus=null or another topology.name."
         )
     steps, outer = topology.local_steps, topology.outer
-    if topology.name == "identity" and steps > 1 and outer is None:
+    if topology.has_independent_workers and steps > 1 and outer is None:
         yield (
             f"topology.local_steps={steps} has no effect with topology.name=identity, which never mixes, and "
             "topology.outer=null. Set topology.local_steps=1 or another topology.name."
@@ -138,12 +138,12 @@ def check_num_workers(name: str, num_workers: int) -> str | None:
 
 def check_worker_evaluation(config: RunConfig) -> Iterator[str]:
     topology, per_worker = config.topology, config.evaluation.per_worker
-    if per_worker is True and not isinstance(topology, PackedConfig):
+    if per_worker is True and not topology.is_packed:
         yield (
             f"evaluation.per_worker=true has no effect with topology.name={topology.name}, which trains one model. "
             "Set evaluation.per_worker=auto, or select topology=packed4_awc."
         )
-    if per_worker is False and topology.name == "identity":
+    if per_worker is False and topology.has_independent_workers:
         yield (
             "evaluation.per_worker=false leaves nothing to evaluate with topology.name=identity, whose workers are "
             "independent models. Set evaluation.per_worker=auto."

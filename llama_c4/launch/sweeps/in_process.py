@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from llama_c4.config.errors import RankLostError
 from llama_c4.config.formatting import format_count
-from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
+from llama_c4.config.pack import build_pack_config, compute_pack_key
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
 from llama_c4.config.workers import num_workers
@@ -29,7 +29,7 @@ from llama_c4.runtime.child_process import run_in_child_process
 from llama_c4.runtime.outcome import JobOutcome, run_job
 
 if TYPE_CHECKING:
-    from llama_c4.run.packed_runs import PackedRun
+    from llama_c4.run.pack import PackJob
 
 logger = get_logger(__name__)
 
@@ -43,8 +43,8 @@ MAX_FRACTION = 0.9
 
 
 def plan_packs(
-    jobs: Sequence[PackedRun], *, estimate: MemoryFraction | None = None, measure: MemoryFraction | None = None
-) -> list[list[PackedRun]]:
+    jobs: Sequence[PackJob], *, estimate: MemoryFraction | None = None, measure: MemoryFraction | None = None
+) -> list[list[PackJob]]:
     """Group compatible runs into packs that fit in memory, keeping the order of the jobs within each pack.
 
     If a pack is estimated to need more than half of the memory, its actual use is measured on one training step. A pack
@@ -58,14 +58,14 @@ def plan_packs(
         estimate or partial(run_in_child_process, estimate_memory_fraction),
         measure or partial(run_in_child_process, measure_memory_fraction),
     )
-    groups: dict[str, list[PackedRun]] = {}
+    groups: dict[str, list[PackJob]] = {}
     for job in jobs:
         # Runs with equal keys can share a pack.
         groups.setdefault(compute_pack_key(job.config) or job.label, []).append(job)
     return [pack for group in groups.values() for pack in _split_to_fit(group, estimate, measure)]
 
 
-def _split_to_fit(jobs: list[PackedRun], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackedRun]]:
+def _split_to_fit(jobs: list[PackJob], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackJob]]:
     if len(jobs) == 1 or _fits(build_pack_config([job.config for job in jobs]), estimate, measure):
         return [jobs]
     middle = (len(jobs) + 1) // 2
@@ -155,10 +155,10 @@ def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]
     """
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     with activate_jobs(hydra_jobs, run_packed_sweep, packed=True):
-        from llama_c4.run.packed_runs import PackedRun, run_pack  # imports torch, so hydra.job.env_set comes first
+        from llama_c4.run.pack import PackJob, run_pack  # imports torch, so hydra.job.env_set comes first
 
         job_by_label = {job.label: job for job in jobs}
-        runs = [PackedRun(job.label, job.config, inputs) for job, inputs in zip(jobs, run_inputs, strict=True)]
+        runs = [PackJob(job.label, job.config, inputs) for job, inputs in zip(jobs, run_inputs, strict=True)]
         packs = plan_packs(runs)
         sizes = ", ".join(str(len(pack)) for pack in packs)
         logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")

@@ -17,7 +17,7 @@ from llama_c4 import __version__
 from llama_c4.config.errors import ConfigError, RankError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import select_settings
-from llama_c4.config.schema import PackedConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.run.build import Engine
 from llama_c4.run.code_changes import list_training_digests
 from llama_c4.run.data_checks import RunInputs
@@ -59,7 +59,7 @@ def build_agreement_rule(config: RunConfig, ranks: Ranks) -> Callable[[Update], 
 
     Evaluations and epoch checkpoints follow only the updates that end an epoch, as the last update does.
     """
-    if ranks.size == 1 or not isinstance(config.topology, PackedConfig):
+    if ranks.size == 1 or not config.topology.is_packed:
         return None
     trunk, interval = describe_trunk(config), config.runtime.sync_every
     trunk_update = None if trunk is None else trunk.update
@@ -106,7 +106,7 @@ def compare_settings(config: RunConfig, ranks: Ranks) -> None:
     values["the code of llama_c4"] = f"{__version__}-{hash_package()}"
     values["the version of torch"] = str(torch.__version__)
     values |= {f"the code of {target}": digest[:12] for target, digest in list_training_digests([config]).items()}
-    if isinstance(config.topology, PackedConfig) and config.topology.matrix_file is not None:
+    if config.topology.is_packed and config.topology.matrix_file is not None:
         path = Path(config.topology.matrix_file)
         values[f"the file {path}"] = hashlib.sha256(path.read_bytes()).hexdigest()[:12] if path.is_file() else None
     _compare(

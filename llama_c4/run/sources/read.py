@@ -18,7 +18,7 @@ from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.source import find_pretrained
-from llama_c4.config.schema import PackedConfig, RunConfig, TextConfig
+from llama_c4.config.schema import RunConfig, TextConfig
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.estimate import build_plan_without_schedule_checks
@@ -87,7 +87,7 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
         update, sequences = state["progress"]["update"], state["progress"]["sequences"]
         # A full-batch engine also holds the losses of its last micro-batches, which do not affect training.
         content: Any = [update, sequences, state["engine"] | {"micro_batches": None}]
-    elif weights.workers and isinstance(config.topology, PackedConfig) and config.topology.name == "identity":
+    elif weights.workers and config.topology.has_independent_workers:
         raise CheckpointError(
             "topology.name=identity trained independent models, so their mean is not meaningful. Name one worker, such "
             "as checkpoints/epoch-0001/worker-000, or use training.branch_from."

@@ -28,7 +28,7 @@ from llama_c4.log import get_logger
 from llama_c4.optim.group_lrs import LR_FACTOR
 from llama_c4.optim.lr_schedule import build_lr_function, max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan, is_mid_round
+from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
 from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions
 from llama_c4.run.probes import Trainable
@@ -101,7 +101,7 @@ class Start:
         yield f"branching from {self.source.weights.path} after update {origin.update} (digest {origin.digest[:12]})"
         yield f"changed settings: {'; '.join(changes.values()) or 'none'}"
         parent = self.source.config
-        if is_mid_round(parent, origin.update) and origin.update == build_run_plan(parent).num_updates:
+        if parent.topology.is_mid_round(origin.update) and origin.update == build_run_plan(parent).num_updates:
             yield (
                 f"warning: the parent mixed after its last update ({origin.update}), in the middle of a round of "
                 "topology.local_steps, so this branch differs from a longer run that starts from scratch"

@@ -23,7 +23,7 @@ from torch import Tensor
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, RunConfig
-from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import Engine, build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
@@ -270,7 +270,7 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
         [],
         initial_weights,
         count_micro_step_sequences(config),
-        num_data_shards(config.topology),
+        config.topology.num_data_shards,
     )
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):

@@ -60,7 +60,7 @@ def run_packed_benchmark(
         TrainingError: The results cannot be written.
     """
     config = compose_config(overrides)
-    if not isinstance(config.topology, PackedConfig):
+    if not config.topology.is_packed:
         packed_overrides = _build_packed_overrides(config.training.batch_tokens, config.model.context_length)
         config, num_workers = compose_config([*overrides, *packed_overrides]), num_workers or NUM_WORKERS
     worker_counts = num_workers or [cast("PackedConfig", config.topology).num_workers]

@@ -14,7 +14,7 @@ from typing import final
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig, SyncConfig
+from llama_c4.config.schema import RunConfig, SyncConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.model.accounting import flops_per_target
 
@@ -102,7 +102,7 @@ def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: in
     """
     batch_tokens, context_length = config.training.batch_tokens, config.model.context_length
     token_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))
-    if not isinstance(config.topology, PackedConfig) and not isinstance(config.trainer, FullBatchConfig):
+    if config.has_divisible_batch:
         num_sequences = 2 ** max(0, (token_budget // context_length).bit_length() - 1)
         batch_tokens = min(batch_tokens, context_length * max(num_sequences, config.training.micro_batch_size))
     max_updates = max(1, token_budget // batch_tokens)

@@ -12,9 +12,8 @@ from pathlib import Path
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job, plan_sweep
-from llama_c4.config.workers import num_data_shards
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tools.profiling.cli import Columns, format_table
@@ -105,7 +104,7 @@ def _check_jobs(jobs: Sequence[Job]) -> None:
         raise ConfigError(f"{conflicts[0]}: this benchmark varies the batch size itself. Remove the override.")
     for job in jobs:
         MeasuredRun(job.config)
-        if isinstance(job.config.trainer, FullBatchConfig):
+        if job.config.trainer.is_full_batch:
             raise ConfigError(
                 "trainer=full_batch: the batch is always the whole fixed set. Use `llama-c4 benchmark` instead."
             )
@@ -130,7 +129,7 @@ def _sweep_batch_sizes(
 
 def replace_micro_batch_size(config: RunConfig, size: int) -> RunConfig:
     """Return the config with updates of one micro-batch of `size` sequences per model."""
-    batch_tokens = size * config.model.context_length * num_data_shards(config.topology)
+    batch_tokens = size * config.model.context_length * config.topology.num_data_shards
     return apply_settings(config, {"training.micro_batch_size": size, "training.batch_tokens": batch_tokens})
 
 

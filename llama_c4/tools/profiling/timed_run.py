@@ -13,8 +13,8 @@ from typing import Any, final
 import torch
 
 from llama_c4.config.dotted_keys import apply_settings
-from llama_c4.config.schema import ModelConfig, PackedConfig, RunConfig
-from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.config.schema import ModelConfig, RunConfig
+from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import Batch
 from llama_c4.data.loading.sharding import SharedStream, SplitStream
 from llama_c4.model.accounting import flops_per_target
@@ -65,7 +65,7 @@ class SyntheticSequences:
 def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
     """Build a stream of random tokens in the shape that the engine expects, with a worker dimension if needed."""
     sequences: Any = SyntheticSequences(config.model, config.training.batch_tokens, device)
-    if not isinstance(config.topology, PackedConfig):
+    if not config.topology.is_packed:
         return sequences
     stream_class = SplitStream if config.topology.streams == "split" else SharedStream
     return stream_class(sequences, config.topology.num_workers)
@@ -190,7 +190,7 @@ def _build_result(
         for phase in stopwatch.phase_seconds[0]
     }
     # Workers that do not split the batch each process a full batch.
-    batch_copies = (num_workers(config.topology) or 1) // num_data_shards(config.topology)
+    batch_copies = (num_workers(config.topology) or 1) // config.topology.num_data_shards
     achieved_flops = batch_copies * batch_tokens / update_seconds * flops_per_target(config.model)
     first_update_seconds = stopwatch.first_update - built_time
     return {

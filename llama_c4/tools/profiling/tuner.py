@@ -29,8 +29,8 @@ from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.schema import CustomModelConfig, FullBatchConfig, RunConfig
-from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.workers import num_workers
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.device_and_precision import resolve_device_type
@@ -151,8 +151,7 @@ def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
     configured_size = config.training.micro_batch_size
     first_size = min(configured_size, batch_sequences)
     sizes = [first_size, *(size for size in MICRO_BATCHES if size <= batch_sequences and size != first_size)]
-    is_full_batch = isinstance(config.trainer, FullBatchConfig)
-    if "training.micro_batch_size" in user_keys or num_data_shards(config.topology) > 1 or is_full_batch:
+    if "training.micro_batch_size" in user_keys or config.has_fixed_micro_batch_size:
         sizes = [configured_size]
     compiles, is_compile_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in user_keys
     if compiles == "auto":  # resolving runtime.device=auto would need torch

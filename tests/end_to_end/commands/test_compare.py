@@ -7,7 +7,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
-from llama_c4.run.packed_runs import PackedRun, run_pack
+from llama_c4.run.pack import PackJob, run_pack
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import micro_overrides
 
@@ -29,7 +29,7 @@ def runs(micro_cache, tmp_path_factory):
 
     for seed in (1, 2):
         run_training(config(1e-3, seed))
-    run_pack([PackedRun(str(seed), config(4e-3, seed)) for seed in (1, 2)])
+    run_pack([PackJob(str(seed), config(4e-3, seed)) for seed in (1, 2)])
     return folder
 
 

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.packed_runs import build_pack_config, compute_pack_key
-from llama_c4.run.packed_runs import PackedRun
+from llama_c4.config.pack import build_pack_config, compute_pack_key
+from llama_c4.run.pack import PackJob
 from llama_c4.run.train import run_training
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.folder_lock import FolderLock
@@ -38,12 +38,12 @@ PLAIN = [
 EVERY_STATE = ["training.checkpoint_every_epochs=2", "training.rescue.every_minutes=0"]
 
 
-def job(label: str, cache: Path, runs: Path, lane: list[str], *extra: str) -> PackedRun:
+def job(label: str, cache: Path, runs: Path, lane: list[str], *extra: str) -> PackJob:
     overrides = [*micro_overrides(cache, runs), *PLAIN, *EVERY_STATE, *lane, *extra, f"run.name={label}"]
-    return PackedRun(label, compose_config(overrides))
+    return PackJob(label, compose_config(overrides))
 
 
-def jobs(cache: Path, runs: Path, *extra: str, lanes: dict[str, list[str]] = LANES) -> list[PackedRun]:
+def jobs(cache: Path, runs: Path, *extra: str, lanes: dict[str, list[str]] = LANES) -> list[PackJob]:
     return [job(label, cache, runs, lane, *extra) for label, lane in lanes.items()]
 
 

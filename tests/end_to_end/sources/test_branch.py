@@ -14,7 +14,7 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.overrides.from_config import to_overrides
-from llama_c4.run.packed_runs import PackedRun
+from llama_c4.run.pack import PackJob
 from llama_c4.run.train import run_training
 from llama_c4.storage.checkpoint.json_records import read_origin
 from llama_c4.storage.checkpoint.run_folder import read_status
@@ -160,7 +160,7 @@ def test_two_ranks_continue_their_parent(base: list[str], train: Command) -> Non
 
 def test_lanes_of_a_pack_branch_like_single_runs(base: list[str]) -> None:
     fit(*base, *KEEP_EPOCHS)
-    jobs = [PackedRun(lr, compose_config([BRANCH, f"optim.lr={lr}", f"run.name={lr}x"])) for lr in ("0.01", "0.002")]
+    jobs = [PackJob(lr, compose_config([BRANCH, f"optim.lr={lr}", f"run.name={lr}x"])) for lr in ("0.01", "0.002")]
     assert set(train_pack(jobs, stop=StopAt(7)).values()) == {75}
     singles = [fit(BRANCH, f"optim.lr={job.label}") for job in jobs]
     shutil.rmtree(PARENT)

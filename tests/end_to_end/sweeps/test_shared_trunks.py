@@ -13,7 +13,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.run import shared_trunk, trunk_rules
-from llama_c4.run.packed_runs import PackedRun
+from llama_c4.run.pack import PackJob
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import Command, Start, micro_overrides, text_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
@@ -129,7 +129,7 @@ def test_a_run_stopped_around_the_end_of_its_trunk_still_saves_it(
 def test_a_pack_shares_trunks_even_if_only_some_runs_have_one(micro_cache: Path, tmp_path: Path) -> None:
     def train_lanes(runs: Path, budget: int, lrs: list[float], *extra: str, stop_at: int | None = None) -> set[int]:
         lanes = [overrides(micro_cache, runs, budget, f"optim.lr={lr}", f"run.name={budget}-{lr}") for lr in lrs]
-        jobs = [PackedRun(str(i), compose_config([*lane, *extra])) for i, lane in enumerate(lanes)]
+        jobs = [PackJob(str(i), compose_config([*lane, *extra])) for i, lane in enumerate(lanes)]
         return set(train_pack(jobs, stop=StopAt(stop_at)).values())
 
     lrs = [0.001, 0.002, 0.004]

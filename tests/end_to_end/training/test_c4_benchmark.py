@@ -18,7 +18,7 @@ from huggingface_hub import hf_hub_download
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
-from llama_c4.config.packed_runs import compute_pack_key
+from llama_c4.config.pack import compute_pack_key
 from llama_c4.data.cache import TokenCache
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.llama import Llama

@@ -8,7 +8,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.sweeps.in_process import estimate_memory_fraction, measure_memory_fraction, plan_packs
-from llama_c4.run.packed_runs import PackedRun
+from llama_c4.run.pack import PackJob
 from tests.end_to_end.conftest import micro_overrides
 
 
@@ -33,15 +33,15 @@ def killed(config: RunConfig) -> float | None:
     return None
 
 
-def jobs(tmp_path: Path, *varying: str) -> list[PackedRun]:
+def jobs(tmp_path: Path, *varying: str) -> list[PackJob]:
     runs = []
     for number, settings in enumerate(varying):
         overrides = [*micro_overrides(tmp_path / "cache", tmp_path), *settings.split(), f"run.name=r{number}"]
-        runs.append(PackedRun(f"r{number}", compose_config(overrides)))
+        runs.append(PackJob(f"r{number}", compose_config(overrides)))
     return runs
 
 
-def labels(packs: list[list[PackedRun]]) -> list[list[str]]:
+def labels(packs: list[list[PackJob]]) -> list[list[str]]:
     return [[job.label for job in pack] for pack in packs]
 
 
@@ -86,7 +86,7 @@ def test_a_killed_trial_counts_as_not_fitting(tmp_path: Path) -> None:
 
 
 def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> None:
-    from llama_c4.config.packed_runs import build_pack_config
+    from llama_c4.config.pack import build_pack_config
 
     config = build_pack_config([job.config for job in jobs(tmp_path, *SIX[:2])])
     expected, measured = estimate_memory_fraction(config), measure_memory_fraction(config)

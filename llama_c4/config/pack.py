@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig
+from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.custom_rules import list_single_model_parts
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
@@ -35,7 +35,7 @@ def compute_pack_key(config: RunConfig) -> str | None:
     Return None if the run cannot share a process, because it already simulates several workers or uses a custom model
     or optimizer, callbacks, auxiliary losses, full-batch training, `dynamics.*` measurements or data parallelism.
     """
-    is_unpackable = isinstance(config.trainer, FullBatchConfig)
+    is_unpackable = config.trainer.is_full_batch
     # A worker derives a group's learning rate from its own, which therefore must not be 0.
     is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
     is_parallel = num_workers(config.topology) is not None or world_size(config.runtime) > 1

@@ -21,7 +21,7 @@ from typing import Any, cast, final
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.packed_runs import build_pack_config
+from llama_c4.config.pack import build_pack_config
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.workers import data_seed, require_scalar
 from llama_c4.data.loading.loader import SequenceStream
@@ -61,7 +61,7 @@ logger = get_logger(__name__)
 
 
 @dataclasses.dataclass(frozen=True)
-class PackedRun:
+class PackJob:
     """One run of a pack.
 
     Attributes:
@@ -75,7 +75,7 @@ class PackedRun:
     inputs: RunInputs | None = None
 
 
-def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str, JobOutcome]:
+def run_pack(jobs: Sequence[PackJob], *, stop: Stop | None = None) -> dict[str, JobOutcome]:
     """Train or resume several runs together.
 
     Finished runs are skipped, and so are diverged runs, which would diverge again. Runs without a common checkpoint
@@ -83,7 +83,7 @@ def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str
     be locked, the error is logged and the other runs proceed.
 
     Args:
-        jobs: Runs whose configs are compatible with one pack; see `config.packed_runs`.
+        jobs: Runs whose configs are compatible with one pack; see `config.pack`.
         stop: The stop flag for all runs. None uses signals and the configured deadline.
     Returns:
         Label → outcome. An error that concerns a whole group, such as a lack of memory, fails all of its runs.
@@ -127,7 +127,7 @@ def _prepare_run(state: RunState) -> None:
         index_checkpoints(state.folder)  # raises if a checkpoint is unreadable
 
 
-def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
+def _group_by_position(jobs: Sequence[PackJob]) -> list[list[PackJob]]:
     """Group the runs that can train together: new runs, and runs with a checkpoint at a common position.
 
     A new run that can start from the trunk of a shorter WSD run counts as having a checkpoint at the trunk's end.
@@ -143,14 +143,14 @@ def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
     if corrupt_jobs:
         return [*([job] for job in corrupt_jobs), *_group_by_position([job for job in jobs if job not in corrupt_jobs])]
     if started_jobs and not set.intersection(*(positions[job.label] for job in started_jobs)):
-        by_latest: dict[Position, list[PackedRun]] = {}
+        by_latest: dict[Position, list[PackJob]] = {}
         for job in started_jobs:
             by_latest.setdefault(max(positions[job.label]), []).append(job)
         return [*by_latest.values(), *([new_jobs] if new_jobs else [])]
     return [group for group in (started_jobs, new_jobs) if group]
 
 
-def _train_packed(jobs: Sequence[PackedRun], stop: Stop, outcomes: dict[str, JobOutcome]) -> None:
+def _train_packed(jobs: Sequence[PackJob], stop: Stop, outcomes: dict[str, JobOutcome]) -> None:
     """Train a group of runs together, and add each run's outcome to `outcomes` when it ends."""
     configs = [job.config for job in jobs]
     states = [inspect_run(config, in_sweep=True) for config in configs]

@@ -19,7 +19,6 @@ from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.estimate import is_mid_round
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import SharedContext, Trainable
 from llama_c4.storage.checkpoint.components import Components
@@ -211,7 +210,7 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
             f"the learning-rate decay began after {last_extensible} targets, and the checkpoint is at {consumed}; "
             f"{hint}"
         )
-    if consumed == header.total_targets and not position.micro_step and is_mid_round(config, position.update):
+    if consumed == header.total_targets and not position.micro_step and config.topology.is_mid_round(position.update):
         return (
             f"its last update ({position.update}) is not a multiple of topology.local_steps, so the workers mixed "
             "where a longer run would not; continue it as a new run, with training.branch_from=CHECKPOINT"
