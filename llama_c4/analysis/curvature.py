@@ -55,9 +55,9 @@ from llama_c4.dynamics.recording.second_order import (
 )
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.group_lrs import has_single_lr, set_lr
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.named_state import load_optimizer_state
+from llama_c4.optim.optimizer import has_single_lr, set_lr
 from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.storage.metrics.records import from_strict, to_strict

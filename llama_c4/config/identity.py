@@ -20,7 +20,6 @@ from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import Leaf, find_leaf
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import (
-    AccumAdamWConfig,
     CustomModelConfig,
     CustomOptimConfig,
     LlamaConfig,
@@ -96,7 +95,7 @@ def build_run_label(config: RunConfig) -> str:
     `20m-kv1-untied-qknorm-adamw-…`. The name contains only letters, digits and `-._`.
     """
     optim = config.optim
-    window = f"-w{optim.window}" if isinstance(optim, AccumAdamWConfig) else ""
+    window = f"-w{optim.window}" if hasattr(optim, "window") else ""
     abbreviations = {"lr": "lr", "momentum": "m", "beta2": "b2_", "weight_decay": "wd"}
     hyperparameters = "".join(
         f"-{abbreviation}{_format_number(getattr(optim, key))}"

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Annotated, Any, Literal, TypeVar, cast, dataclass_transform
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, cast, dataclass_transform
 
 from pydantic import AfterValidator, ConfigDict, Field
 from pydantic.dataclasses import dataclass
@@ -275,8 +275,25 @@ class ParamGroupConfig:
     group."""
 
 
+_ADAM_OPTIONS = ("beta1", "beta2", "betas", "eps")
+
+
 @frozen
 class _OptimBase:
+    """Base class of the optimizers' settings. Its class attributes are for checks that run without importing torch.
+
+    Attributes:
+        num_states: Number of state values per parameter, for size estimates.
+        num_matrix_states: That number for the layers' matrices, if it differs.
+        group_options: The settings that an entry of `optim.groups` can override, besides the rate and weight decay.
+        has_fused_kernel: True if `runtime.optimizer_kernel=fused` is available.
+    """
+
+    num_states: ClassVar[int] = 2
+    num_matrix_states: ClassVar[int | None] = None
+    group_options: ClassVar[tuple[str, ...]] = ()
+    has_fused_kernel: ClassVar[bool] = False
+
     groups: Annotated[dict[str, ParamGroupConfig], recipe(before={})] = _no_entries()
     """Parameter groups, by name."""
 
@@ -284,6 +301,9 @@ class _OptimBase:
 @frozen
 class AdamWConfig(_OptimBase):
     """AdamW (Adam with decoupled weight decay)."""
+
+    group_options = _ADAM_OPTIONS
+    has_fused_kernel = True
 
     name: Literal["adamw"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
@@ -304,6 +324,9 @@ class AdamWConfig(_OptimBase):
 @frozen
 class AccumAdamWConfig(_OptimBase):
     """AdamW whose stored moments are updated once per window, from the window's mean gradient."""
+
+    num_states = 3
+    group_options = _ADAM_OPTIONS
 
     name: Literal["accum_adamw"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
@@ -328,6 +351,8 @@ class AccumAdamWConfig(_OptimBase):
 class SGDConfig(_OptimBase):
     """Gradient descent without momentum."""
 
+    num_states = 0
+
     name: Literal["sgd"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
     lr: PerWorkerNonNegative = recipe()
@@ -341,6 +366,9 @@ class SGDConfig(_OptimBase):
 @frozen
 class MomentumConfig(_OptimBase):
     """SGD with heavy-ball or Nesterov momentum, or sign descent on the momentum (Signum)."""
+
+    num_states = 1
+    group_options = ("momentum",)
 
     name: Literal["heavy_ball", "nesterov", "sign"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
@@ -418,6 +446,8 @@ class EmbeddingAdamWConfig(NormsAdamWConfig):
 class _MatrixConfig(_OptimBase):
     """Settings shared by the matrix optimizers, which update the weight matrices of the layers."""
 
+    group_options = _ADAM_OPTIONS
+
     lr: PerWorkerNonNegative = recipe()
     """Peak learning rate of the weight matrices."""
     weight_decay: PerWorkerNonNegative = recipe()
@@ -445,6 +475,8 @@ class _WithAdamWConfig:
 @frozen
 class MuonConfig(_WithAdamWConfig, _MatrixConfig):
     """Muon: orthogonalized momentum for the weight matrices, and AdamW for the other parameters."""
+
+    num_matrix_states = 1
 
     name: Literal["muon"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
@@ -479,6 +511,8 @@ class ScheduledMomentumConfig(_MatrixConfig):
 @frozen
 class NorMuonConfig(_WithAdamWConfig, ScheduledMomentumConfig):
     """NorMuon: Muon with per-row or per-column second-moment normalization, and AdamW for the other parameters."""
+
+    num_matrix_states = 1
 
     name: Literal["normuon"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""

@@ -1,1 +1,1 @@
-"""Learning-rate schedules, parameter groups, clipping and optimizers."""
+"""Optimizers and their update rules, parameter groups, learning-rate schedules and gradient clipping."""

@@ -1,8 +1,7 @@
-"""Optimizer construction from the config, including the choice of kernel (fused, foreach or plain)."""
+"""Build a run's optimizer: assign the parameters to groups, and the groups to a built-in rule or to custom classes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,34 +10,17 @@ from torch import nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import (
-    AccumAdamWConfig,
-    AdamWConfig,
-    AnvilConfig,
-    CustomOptimConfig,
-    MatrixConfig,
-    MomentumConfig,
-    MuonConfig,
-    NorMuonConfig,
-    OptimConfig,
-    SGDConfig,
-    SpeedrunOptimConfig,
-)
+from llama_c4.config.schema import CustomOptimConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
-from llama_c4.optim.accum_adamw import AccumAdamW
-from llama_c4.optim.combined import CombinedOptimizer
-from llama_c4.optim.custom import CustomPlan, plan_group_optimizer, plan_main_optimizer
-from llama_c4.optim.group_lrs import LR_FACTOR, set_lr
-from llama_c4.optim.group_selection import Group, split_groups
-from llama_c4.optim.matrix_optimizer import MatrixOptimizer
-from llama_c4.optim.momentum_schedule import rescale_steps
-from llama_c4.optim.muon_variants import build_rule
-from llama_c4.optim.param_groups import build_matrix_groups, build_param_groups
-from llama_c4.optim.roles import describe_parameters
-from llama_c4.optim.sgd import Descent
+from llama_c4.optim.custom.plan import CustomPlan, plan_group_optimizer, plan_main_optimizer
+from llama_c4.optim.elementwise import ELEMENTWISE_RULES
+from llama_c4.optim.lr_schedule import rescale_steps
+from llama_c4.optim.muon import MATRIX_RULES
+from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, ParamGroup, UpdateRule, set_lr
+from llama_c4.optim.param_groups import Group, describe_parameters, split_groups
 
-ParamGroups = list[dict[str, Any]]
-"""Parameter groups in the format of `torch.optim`."""
+RULES: dict[str, type[UpdateRule]] = {rule.name: rule for rule in (*ELEMENTWISE_RULES, *MATRIX_RULES)}
+"""The built-in optimizers, by `optim.name`."""
 
 
 def build_optimizer(
@@ -74,12 +56,9 @@ def plan_optimizers(
                 f"parameter {info.name} is {info.parameter.dtype}, so small updates would be lost. Keep parameters in "
                 "float32 and set runtime.precision=bfloat16 for mixed precision."
             )
-    if isinstance(optim, MatrixConfig):
-        optim = rescale_steps(optim, num_updates)
-        defaults = build_matrix_groups(parameters, getattr(model, "banks", {}), optim)
-    else:
-        defaults = build_param_groups(parameters, weight_decay=require_scalar(optim.weight_decay))
-    groups = split_groups(defaults, optim.groups)
+    optim = rescale_steps(optim, num_updates)
+    rule = RULES.get(optim.name, UpdateRule)  # a custom class gets the default groups
+    groups = split_groups(rule.build_groups(optim, parameters, model), optim.groups)
     main_groups = tuple(group for group in groups if group.config.class_path is None)
     plans: list[BuiltInPlan | CustomPlan] = (
         [*plan_main_optimizer(optim, main_groups)]
@@ -119,9 +98,9 @@ class BuiltInPlan:
         ]
         return self.build_on(groups, kernel, is_on_cuda=self.groups[0].members[0].parameter.is_cuda)
 
-    def build_on(self, groups: ParamGroups, kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:
+    def build_on(self, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:
         """Construct the optimizer for the given tensors, with the options from `resolve_options`."""
-        optimizer = OPTIMIZERS[type(self.optim)](groups, self.optim, kernel, is_on_cuda)
+        optimizer = RULES[self.optim.name].build(self.optim, groups, kernel, is_on_cuda=is_on_cuda)
         set_lr(optimizer, get_reference_lr(self.optim))
         return optimizer
 
@@ -138,75 +117,3 @@ class BuiltInPlan:
             overrides["lr_ratio"] = 1.0  # the group's rate replaces optim.embedding.lr_ratio and the like
         factor = (optim_lr if lr is None else lr) / reference_lr if reference_lr else 1.0
         return {**group.options, **overrides, "weight_decay": group.weight_decay, LR_FACTOR: factor}
-
-
-def build_adamw(groups: ParamGroups, optim: AdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
-    """Build torch's AdamW. `auto` selects the fused kernel, which makes one pass over memory on CPU and CUDA."""
-    kernel = "fused" if kernel == "auto" else kernel
-    return torch.optim.AdamW(
-        groups,
-        lr=require_scalar(optim.lr),
-        betas=(require_scalar(optim.beta1), require_scalar(optim.beta2)),
-        eps=require_scalar(optim.eps),
-        fused=kernel == "fused",
-        foreach=kernel == "foreach",
-    )
-
-
-def build_accum_adamw(
-    groups: ParamGroups, optim: AccumAdamWConfig, kernel: str, is_on_cuda: bool
-) -> torch.optim.Optimizer:
-    """Build AccumAdamW. `auto` uses foreach on CUDA to save launches, and a loop on CPU to avoid temporaries."""
-    return AccumAdamW(
-        groups,
-        lr=require_scalar(optim.lr),
-        betas=(require_scalar(optim.beta1), require_scalar(optim.beta2)),
-        eps=require_scalar(optim.eps),
-        weight_decay=require_scalar(optim.weight_decay),
-        window=optim.window,
-        foreach=kernel == "foreach" or (kernel == "auto" and is_on_cuda),
-    )
-
-
-def build_descent(
-    groups: ParamGroups, optim: SGDConfig | MomentumConfig, kernel: str, is_on_cuda: bool
-) -> torch.optim.Optimizer:
-    """Build SGD or a momentum variant. `auto` uses foreach on CUDA and a per-tensor loop on CPU."""
-    return Descent(
-        groups,
-        variant=optim.name,
-        lr=require_scalar(optim.lr),
-        momentum=require_scalar(optim.momentum) if isinstance(optim, MomentumConfig) else 0.0,
-        weight_decay=require_scalar(optim.weight_decay),
-        foreach=kernel == "foreach" or (kernel == "auto" and is_on_cuda),
-    )
-
-
-def build_matrix_optimizer(
-    groups: ParamGroups, optim: MatrixConfig, kernel: str, is_on_cuda: bool
-) -> torch.optim.Optimizer:
-    """Build a Muon-style optimizer.
-
-    `auto` batches matrices of equal shape and uses fused AdamW for the other parameters. `foreach` changes only the
-    AdamW kernel. `plain` updates one matrix at a time and uses single-tensor AdamW.
-    """
-    return MatrixOptimizer(
-        groups,
-        rule=build_rule(optim),
-        adjust_lr=optim.adjust_lr,
-        lr=require_scalar(optim.lr),
-        is_batched=kernel != "plain",
-        adamw_kernel="fused" if kernel == "auto" else kernel,
-    )
-
-
-OPTIMIZERS: dict[type, Callable[..., torch.optim.Optimizer]] = {
-    AdamWConfig: build_adamw,
-    AccumAdamWConfig: build_accum_adamw,
-    SGDConfig: build_descent,
-    MomentumConfig: build_descent,
-    MuonConfig: build_matrix_optimizer,
-    NorMuonConfig: build_matrix_optimizer,
-    AnvilConfig: build_matrix_optimizer,
-    SpeedrunOptimConfig: build_matrix_optimizer,
-}

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from llama_c4.optim.optimizer import step_optimizer
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
 CPU_CHUNK_ELEMENTS = 2**12
@@ -74,7 +76,12 @@ def is_fused_adamw(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def step_with_scaled_gradients(
-    optimizer: torch.optim.Optimizer, gradients: list[Tensor], scale: Tensor, *, skip: Tensor | None = None
+    optimizer: torch.optim.Optimizer,
+    gradients: list[Tensor],
+    scale: Tensor,
+    *,
+    skip: Tensor | None = None,
+    ranks: Ranks = SINGLE_PROCESS,
 ) -> None:
     """Step the optimizer as if every gradient had been multiplied by `scale`.
 
@@ -85,6 +92,7 @@ def step_with_scaled_gradients(
         gradients: The `.grad` tensors of the optimizer's parameters, of one device and dtype.
         scale: A positive scalar on the same device. It causes no host synchronization.
         skip: A float32 scalar on the same device; 1 skips the step. Supported only by torch's fused AdamW.
+        ranks: The ranks that take this step together; see `step_optimizer`.
     """
     grad_scale, is_fused = None, is_fused_adamw(optimizer)
     if is_fused and gradients[0].dtype == torch.float32:
@@ -92,7 +100,7 @@ def step_with_scaled_gradients(
     else:
         torch._foreach_mul_(gradients, scale.to(gradients[0].dtype))
     if not is_fused:
-        optimizer.step()
+        step_optimizer(optimizer, ranks)
         return
     # These are the attributes that torch's GradScaler sets. The kernel divides the gradients by grad_scale.
     optimizer.grad_scale, optimizer.found_inf = grad_scale, skip  # type: ignore[attr-defined]

@@ -1,9 +1,8 @@
-"""Learning-rate schedules: cosine, warmup-stable-decay (WSD), linear and constant. Does not import torch.
+"""Schedules of the learning rate (cosine, WSD, linear and constant) and of the momentum. Does not import torch.
 
-A schedule maps the position c to a multiplier of the peak learning rate. c is the number of training tokens
-consumed by the end of the update, or the update number if the schedule counts updates. Every schedule starts with a
-linear warm-up, c/warmup for c <= warmup. Schedules are pure functions, so checkpoints need no scheduler state. In
-identifiers, `targets` is a count of tokens.
+A learning-rate schedule maps the position c to a multiplier of the peak. c is the number of training tokens consumed by
+the end of the update, or the update number if the schedule counts updates. Every schedule starts with a linear warm-up,
+c/warmup for c <= warmup. Schedules are pure functions, so checkpoints need no scheduler state.
 
 Notation: `total` is the length of the run and `warmup` the warm-up length, both in tokens; d is `decay_fraction`, r is
 `min_lr_ratio`, and q in [0, 1] is the progress through the decay.
@@ -11,10 +10,13 @@ Notation: `total` is the length of the run and `warmup` the warm-up length, both
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import format_count
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import (
     BuiltInScheduleConfig,
@@ -24,14 +26,16 @@ from llama_c4.config.schema import (
     LinearConfig,
     LrScheduleConfig,
     OptimConfig,
+    ScheduledMomentumConfig,
     WsdConfig,
 )
-from llama_c4.config.workers import broadcast_to_workers
+from llama_c4.config.workers import broadcast_to_workers, require_scalar
 from llama_c4.training_plan import TrainingPlan, Update
 
 Multiplier = Callable[[int], float]
 WorkerLrs = Callable[[float, Update], Sequence[float]]
 """Maps (the run's learning rate, update) to the learning rate of each worker in decentralized training."""
+MOMENTUM_STEP_KEYS = ("momentum_warmup_steps", "momentum_cooldown_start", "momentum_cooldown_steps", "engage_step")
 
 
 def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
@@ -41,7 +45,7 @@ def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: Trai
     """
     peak_lr, batch_tokens = get_reference_lr(optim), plan.batch_sequences * plan.context_length
     if isinstance(schedule, CustomScheduleConfig):
-        from llama_c4.optim.custom_schedule import tabulate_schedule
+        from llama_c4.optim.custom.schedule import tabulate_schedule
 
         lrs = tabulate_schedule(schedule, peak_lr=peak_lr, num_updates=plan.num_updates)
         return lambda update: lrs[update.index]
@@ -110,7 +114,7 @@ def build_cosine(config: CosineConfig, warmup: Fraction, total: int) -> Multipli
 
 
 def build_wsd(config: WsdConfig, warmup: Fraction, total: int) -> Multiplier:
-    """Build the WSD schedule: 1 until the decay starts, then 1 − sqrt(q) down to 0. With d = 0, it stays at 1."""
+    """Build warmup-stable-decay: 1 until the decay starts, then 1 − sqrt(q) down to 0. With d = 0, it stays at 1."""
     start = compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total)
 
     def after_warmup(c: int) -> float:
@@ -171,3 +175,56 @@ def max_tokens_for_extension(config: LrScheduleConfig, *, batch_tokens: int, tot
         math.floor(compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total_targets)),
         total_targets,
     )
+
+
+def rescale_steps(config: OptimConfig, num_updates: int | None) -> OptimConfig:
+    """Rescale the config's step counts from a run of `rescaled_from` updates to `num_updates`, if both are set."""
+    if not isinstance(config, ScheduledMomentumConfig) or config.rescaled_from is None or num_updates is None:
+        return config
+    ratio = Fraction(num_updates, config.rescaled_from)
+    steps = {key: getattr(config, key, None) for key in MOMENTUM_STEP_KEYS}
+    counts = {key: round(count * ratio) for key, count in steps.items() if count is not None}
+    if counts.get("momentum_cooldown_steps") == 0:  # shorter than half an update
+        counts |= dict.fromkeys(("momentum_cooldown_start", "momentum_cooldown_steps"))
+    return dataclasses.replace(config, **counts, rescaled_from=None)
+
+
+def compute_momentum(step: int, config: ScheduledMomentumConfig) -> float:
+    """Return the momentum: linear from `momentum_start` to `momentum` during warm-up, and back during cool-down.
+
+    Args:
+        step: Number of completed updates.
+    """
+    warmup = min(step / config.momentum_warmup_steps, 1.0) if config.momentum_warmup_steps else 1.0
+    cooldown = 0.0
+    if config.momentum_cooldown_start is not None and config.momentum_cooldown_steps is not None:
+        cooldown = min(max((step - config.momentum_cooldown_start) / config.momentum_cooldown_steps, 0.0), 1.0)
+    return config.momentum_start + (require_scalar(config.momentum) - config.momentum_start) * min(warmup, 1 - cooldown)
+
+
+def check_scheduled_steps(optim: OptimConfig, *, num_updates: int) -> None:
+    """Reject events that are scheduled after the end of the run, because they would silently never happen.
+
+    The events are the start of the momentum cool-down and `engage_step`, the step from which the ANVIL optimizer blends
+    in its second, slower momentum buffer.
+
+    Raises:
+        ConfigError: `momentum_cooldown_start` or `engage_step` is never reached. The message suggests a value.
+    """
+    if not isinstance(optim, ScheduledMomentumConfig):
+        return
+    schedule_length, reason = num_updates, f"the run has {format_count(num_updates, 'update')}"
+    if optim.rescaled_from is not None:
+        schedule_length, reason = (
+            optim.rescaled_from,
+            f"the schedule spans optim.rescaled_from={optim.rescaled_from} updates",
+        )
+    for key in ("momentum_cooldown_start", "engage_step"):
+        step = getattr(optim, key, None)
+        if step is not None and step >= schedule_length:
+            note = " (the same fraction of the run as in modded-nanogpt record 360)" if key == "engage_step" else ""
+            suggested = int(schedule_length * 0.43) if key == "engage_step" else max(schedule_length - 50, 0)
+            raise ConfigError(
+                f"optim.{key}={step}: this step is never reached, because {reason}. "
+                f"Set optim.{key}={suggested}{note} or optim.{key}=null."
+            )

@@ -4,12 +4,13 @@ A built-in optimizer's state is keyed by parameter name. Its group options are n
 `load_state_dict` would restore the `fused` and `foreach` flags of the machine that saved them. Hyperparameters come
 from the config instead, which the checkpoint identifies, and the learning rate comes from the schedule.
 
-A custom optimizer saves its own state dict; see `custom_state`. Older checkpoints hold it in the format of the built-in
+A custom optimizer saves its own state dict; see `custom.state`. Older checkpoints hold it in the format of the built-in
 optimizers, with the group options added.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -18,35 +19,40 @@ from torch import Tensor, nn
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.log import get_logger, log_once
-from llama_c4.optim.accum_adamw import AccumAdamW
-from llama_c4.optim.combined import CombinedOptimizer
-from llama_c4.optim.custom_state import build_codec, build_custom_state, load_custom_state
-from llama_c4.optim.group_lrs import LR_FACTOR
-from llama_c4.optim.matrix_optimizer import MatrixOptimizer
-from llama_c4.optim.sgd import Descent
-from llama_c4.optim.state_encoding import UnsupportedState
+from llama_c4.optim.custom.state import UnsupportedState, build_codec, build_custom_state, load_custom_state
+from llama_c4.optim.optimizer import ADAMW, LR_FACTOR, RULE_KEYS, CombinedOptimizer, get_rule
 
 logger = get_logger(__name__)
 
-RULE_KEYS = ("semantics", "window")
-"""Group options that a saved state must match: the update rule's name and version, and AccumAdamW's window length."""
+
+def build_header(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Return the entries that identify an optimizer in a checkpoint: its name, and its values of `RULE_KEYS`."""
+    rule, group = get_rule(optimizer), optimizer.param_groups[0]
+    return {
+        "name": type(optimizer).__name__ if rule is None else rule.stored_name,
+        "rule": {key: group[key] for key in RULE_KEYS if key in group and type(group[key]) in (str, int, float)},
+    }
 
 
-def is_built_in(optimizer: torch.optim.Optimizer) -> bool:
-    """Check whether llama_c4 knows the update rule and the state. It does not know those of a subclass."""
-    return type(optimizer) in (torch.optim.AdamW, AccumAdamW, Descent, MatrixOptimizer)
+def check_header(optimizer: torch.optim.Optimizer, saved: Mapping[str, Any]) -> None:
+    """Raise CheckpointError if a state was saved by another kind of optimizer."""
+    name, rule = build_header(optimizer).values()
+    if (saved["name"], saved["rule"]) != (name, rule):
+        raise CheckpointError(
+            f"the checkpoint's optimizer is {saved['name']} {saved['rule']}, but this run uses {name} {rule}"
+        )
 
 
 def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
-    """Return the class name, rule settings and state. Only step counts are copied, to the CPU.
+    """Return the header and the state. Only step counts are copied, to the CPU.
 
     If a custom optimizer's state cannot be saved, the result holds the reason instead, so that the checkpoint still
     keeps the weights.
     """
-    header = {"name": type(optimizer).__name__, "rule": get_rule_settings(optimizer)}
+    header = build_header(optimizer)
     if isinstance(optimizer, CombinedOptimizer):
         return header | {"members": [build_named_optimizer_state(member, model) for member in optimizer.members]}
-    if not is_built_in(optimizer):
+    if get_rule(optimizer) is None:
         try:
             return header | build_custom_state(optimizer)
         except Exception as error:  # user code may raise anything
@@ -55,7 +61,7 @@ def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Modu
             log_once(logger.warning, f"{problem}; checkpoints keep the weights, but cannot resume")
             return header | {"unsaved": reason}
     parameters = {
-        name: {key: _to_cpu(value) if key == "step" else value for key, value in optimizer.state[p].items()}
+        name: {key: v.cpu() if key == "step" and isinstance(v, Tensor) else v for key, v in optimizer.state[p].items()}
         for name, p in model.named_parameters()
         if optimizer.state.get(p)
     }
@@ -73,16 +79,11 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module, sav
         CheckpointError: The optimizer, rule, parameters or shapes differ, or a custom optimizer's state is missing,
             unsafe or rejected by its class. A built-in optimizer is left unchanged.
     """
-    name = type(optimizer).__name__
-    actual, expected = (saved["name"], saved["rule"]), (name, get_rule_settings(optimizer))
-    if actual != expected:
-        raise CheckpointError(
-            f"the checkpoint's optimizer is {actual[0]} {actual[1]}, but this run uses {expected[0]} {expected[1]}"
-        )
+    check_header(optimizer, saved)
     if isinstance(optimizer, CombinedOptimizer):
         for member, state in zip(optimizer.members, saved["members"], strict=True):
             load_optimizer_state(member, model, state)
-    elif is_built_in(optimizer):
+    elif get_rule(optimizer) is not None:
         _load_by_name(optimizer, model, saved)
     else:
         try:
@@ -91,8 +92,8 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module, sav
             raise
         except Exception as error:  # user code may raise anything
             raise CheckpointError(
-                f"the checkpoint's state of {name} cannot be loaded: {_describe_error(error)}. Its weights can still "
-                "be evaluated. To train again from the start, use another run.name or delete the run folder."
+                f"the checkpoint's state of {saved['name']} cannot be loaded: {_describe_error(error)}. Its weights "
+                "can still be evaluated. To train again from the start, use another run.name or delete the run folder."
             ) from error
 
 
@@ -111,7 +112,13 @@ def _load_custom(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dict
 def _load_by_name(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dict[str, Any]) -> None:
     parameters = dict(model.named_parameters())
     for name, state in saved["parameters"].items():
-        _check_shapes(name, state if type(optimizer) is torch.optim.AdamW else {}, parameters.get(name))
+        if (p := parameters.get(name)) is None:
+            raise CheckpointError(f"the checkpoint has optimizer state for {name}, which is not in this model")
+        for key, value in state.items() if get_rule(optimizer) is ADAMW else ():  # torch does not check shapes
+            if key != "step" and value.shape != p.shape:
+                raise CheckpointError(
+                    f"optimizer state {key} of {name} has shape {tuple(value.shape)}, expected {tuple(p.shape)}"
+                )
     state_dict = optimizer.state_dict()
     for group, saved_group in zip(state_dict["param_groups"], saved.get("groups", []), strict=False):
         group |= _clone_tensors(saved_group)
@@ -124,26 +131,6 @@ def _load_by_name(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dic
             # Undo torch's cast to the parameter dtype.
             if isinstance(value, Tensor) and loaded[key].dtype != value.dtype:
                 loaded[key] = value.to(loaded[key].device, copy=True)
-
-
-def _check_shapes(name: str, state: dict[str, Any], p: Tensor | None) -> None:
-    if p is None:
-        raise CheckpointError(f"the checkpoint has optimizer state for {name}, which is not in this model")
-    for key, value in state.items():
-        if key != "step" and value.shape != p.shape:
-            raise CheckpointError(
-                f"optimizer state {key} of {name} has shape {tuple(value.shape)}, expected {tuple(p.shape)}"
-            )
-
-
-def get_rule_settings(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Return the optimizer's values for the `RULE_KEYS` that it has."""
-    group = optimizer.param_groups[0]
-    return {key: group[key] for key in RULE_KEYS if key in group and type(group[key]) in (str, int, float)}
-
-
-def _to_cpu(value: Any) -> Any:
-    return value.cpu() if isinstance(value, Tensor) else value
 
 
 def _clone_tensors(state: dict[str, Any]) -> dict[str, Any]:

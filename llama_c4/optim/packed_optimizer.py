@@ -1,8 +1,8 @@
-"""One local optimizer for each of N workers (model replicas) in decentralized training.
+"""One local optimizer for each of N packed workers.
 
-Each optimizer updates one row of the arena, the workers' flat [N, D] parameter buffer. The optimizer classes are the
-same as for a single model, and hyperparameters may differ per worker. Their moments are views of buffers with a leading
-worker axis ("storages"), and are never averaged between workers.
+Each optimizer updates one row of the arena, [N, D]. The update rules are the same as for a single model, and
+hyperparameters may differ per worker. Their moments are views of buffers with a leading worker axis ("storages"), and
+are never averaged between workers.
 
 * An element-wise optimizer treats adjacent tensors of one parameter group as one flat parameter, so by default a step
   takes two tensor updates per worker, with and without weight decay. Each moment has one [N, D] storage with the
@@ -15,34 +15,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain, groupby, pairwise
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.schema import AccumAdamWConfig, AdamWConfig, MatrixConfig, MomentumConfig, OptimConfig, SGDConfig
+from llama_c4.config.schema import OptimConfig
 from llama_c4.config.workers import select_worker
-from llama_c4.optim.build import BuiltInPlan, ParamGroups, plan_optimizers
+from llama_c4.optim.build import RULES, BuiltInPlan, plan_optimizers
 from llama_c4.optim.clipping import step_with_scaled_gradients
-from llama_c4.optim.group_lrs import set_lr
-from llama_c4.optim.matrix_optimizer import MatrixOptimizer
-from llama_c4.optim.named_state import get_rule_settings
+from llama_c4.optim.named_state import build_header, check_header
+from llama_c4.optim.optimizer import ParamGroup, get_rule, set_lr
 
-MOMENT_KEYS: dict[type, tuple[str, ...]] = {
-    AdamWConfig: ("exp_avg", "exp_avg_sq"),
-    AccumAdamWConfig: ("exp_avg", "exp_avg_sq", "window_mean"),
-    SGDConfig: (),
-    MomentumConfig: ("momentum",),
-}
-"""State tensors of each element-wise optimizer."""
-INITIAL_STEP: dict[type, Callable[[torch.device], Any]] = {
-    # Like torch's AdamW, whose fused kernel needs the step count on the parameters' device.
-    AdamWConfig: lambda device: torch.zeros((), dtype=torch.float32, device=device),
-    AccumAdamWConfig: lambda device: 0,
-    SGDConfig: lambda device: 0,
-    MomentumConfig: lambda device: 0,
-}
 SplitRow = Callable[[Tensor, int], Mapping[str, Tensor]]
 """Maps (storage [N, D], worker index) to views of that worker's tensors, by name."""
 
@@ -84,7 +69,7 @@ class LocalOptimizers:
         self.storages: dict[str, Tensor] = {}
         self._parameters, self._gradients = arena.parameters, arena.gradients
         self._optimizers: list[torch.optim.Optimizer] = []
-        build = self._build_on_tensors if isinstance(optim, MatrixConfig) else self._build_on_columns
+        build = self._build_on_columns if RULES[optim.name].is_elementwise else self._build_on_tensors
         for row in range(arena.num_workers):
             (plan,) = plan_optimizers(select_worker(optim, first_worker + row), arena.model, num_updates=num_updates)
             assert isinstance(plan, BuiltInPlan)  # guaranteed by config validation
@@ -104,20 +89,21 @@ class LocalOptimizers:
             {"params": [(info.name, weights[info.name]) for info in group.members], **plan.resolve_options(group)}
             for group in plan.groups
         ]
-        optimizer = cast("MatrixOptimizer", plan.build_on(groups, kernel, is_on_cuda=arena.parameters.is_cuda))
+        optimizer = plan.build_on(groups, kernel, is_on_cuda=arena.parameters.is_cuda)
+        main_rule = get_rule(optimizer)
+        assert main_rule is not None
         for group in optimizer.param_groups:
+            rule = main_rule.for_group(group)
             for name, p in zip(group["param_names"], group["params"], strict=True):
-                optimizer.state[p] = {
-                    key: value if key == "step" else self._get_storage(f"{key}/{name}", value.shape)[worker]
-                    for key, value in optimizer.create_state(p, group).items()
-                }
+                shapes = rule.state_shapes(p)
+                moments = {key: self._get_storage(f"{key}/{name}", shape)[worker] for key, shape in shapes.items()}
+                optimizer.state[p] = {"step": rule.init_step(p, group), **moments}
         return optimizer
 
     def _build_on_columns(self, plan: BuiltInPlan, arena: _Arena, worker: int, kernel: str) -> torch.optim.Optimizer:
-        storages = {name: self._get_storage(name, [arena.layout.width]) for name in MOMENT_KEYS[type(plan.optim)]}
         indices = {info.name: index for index, group in enumerate(plan.groups) for info in group.members}
         starts: list[int] = []
-        groups: ParamGroups = []
+        groups: list[ParamGroup] = []
         for index, names in groupby(arena.layout.slices, key=indices.__getitem__):
             starts.append(arena.layout.slices[next(names)].offset)
             groups.append(plan.resolve_options(plan.groups[index]))
@@ -127,10 +113,12 @@ class LocalOptimizers:
             row.grad = arena.gradients[worker, columns]
             group["params"] = [row]
         optimizer = plan.build_on(groups, kernel, is_on_cuda=arena.parameters.is_cuda)
-        step_device = arena.parameters.device if optimizer.param_groups[0].get("fused") else torch.device("cpu")
+        rule = get_rule(optimizer)
+        assert rule is not None
         for columns, group in zip(column_ranges, optimizer.param_groups, strict=True):
-            moments = {name: storage[worker, columns] for name, storage in storages.items()}
-            optimizer.state[group["params"][0]] = {"step": INITIAL_STEP[type(plan.optim)](step_device), **moments}
+            moments = {key: self._get_storage(key, [arena.layout.width])[worker, columns] for key in rule.state_keys}
+            (row,) = group["params"]
+            optimizer.state[row] = {"step": rule.init_step(row, group), **moments}
         return optimizer
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
@@ -188,7 +176,7 @@ class LocalOptimizers:
                 parameters[name] = {"step": step.cpu() if isinstance(step, Tensor) else step}
             for (moment, name), tensor in select_moments(self.storages, worker, split_row).items():
                 parameters[name][moment] = tensor
-        return {"name": type(optimizer).__name__, "rule": get_rule_settings(optimizer), "parameters": parameters}
+        return build_header(optimizer) | {"parameters": parameters}
 
     def load_worker_state(self, worker: int, saved: Mapping[str, Any], split_row: SplitRow) -> None:
         """Load one worker's state, saved by `worker_state` or by a single-model optimizer.
@@ -196,13 +184,8 @@ class LocalOptimizers:
         Raises:
             CheckpointError: The optimizer, rule, tensors or shapes differ. Nothing is changed.
         """
-        optimizer, states = self._optimizers[worker], saved["parameters"]
-        actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, get_rule_settings(optimizer))
-        if actual != expected:
-            raise CheckpointError(
-                f"the checkpoint's optimizer is {actual[0]} {actual[1]}, but this run uses {expected[0]} {expected[1]}"
-            )
-        moments = select_moments(self.storages, worker, split_row)
+        check_header(self._optimizers[worker], saved)
+        states, moments = saved["parameters"], select_moments(self.storages, worker, split_row)
         expected_shapes = {key: tensor.shape for key, tensor in moments.items()}
         saved_shapes = {(key, name): t.shape for name, s in states.items() for key, t in s.items() if key != "step"}
         step_counts = {int(state["step"]) for state in states.values()}
@@ -223,13 +206,8 @@ class LocalOptimizers:
             state["step"] = step.fill_(count) if isinstance(step, Tensor) else count
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the class name, rule settings, step counts and moment storages. Tensors are not copied."""
-        return {
-            "name": type(self._optimizers[0]).__name__,
-            "rule": get_rule_settings(self._optimizers[0]),
-            "counts": self.step_counts,
-            "storages": self.storages,
-        }
+        """Return the header, step counts and moment storages. Tensors are not copied."""
+        return build_header(self._optimizers[0]) | {"counts": self.step_counts, "storages": self.storages}
 
     def check_state(self, saved: Mapping[str, Any]) -> None:
         """Validate a saved state without modifying anything.
@@ -237,10 +215,7 @@ class LocalOptimizers:
         Raises:
             CheckpointError: The optimizer, rule or shapes differ, or the step counts are invalid.
         """
-        current = self.state_dict()
-        for key in ("name", "rule"):
-            if saved[key] != current[key]:
-                raise CheckpointError(f"the checkpoint's optimizer has {key} {saved[key]}, expected {current[key]}")
+        check_header(self._optimizers[0], saved)
         actual = {name: (tuple(t.shape), t.dtype) for name, t in saved["storages"].items()}
         expected = {name: (tuple(t.shape), t.dtype) for name, t in self.storages.items()}
         if actual != expected:

@@ -1,49 +1,165 @@
-"""Default parameter groups: which parameters get weight decay, and which a Muon-style optimizer orthogonalizes."""
+"""Assign the parameters of any model to parameter groups: by default, and by role or name in `optim.groups`.
+
+A parameter's role is derived from module types and shapes:
+
+| role | parameters |
+|---|---|
+| embedding | Token and position tables. A head that is tied to the token table is the same parameter |
+| head | The matrix of an untied output layer |
+| matrix | All other weight matrices, and `model.banks` (parameters that stack several matrices) |
+| norm | Scales and shifts of normalization layers |
+| scalar | Everything else: biases, gates, convolution kernels |
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
 from typing import Any
 
-import torch
+from torch import nn
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import (
-    AdamGroupConfig,
-    AdamTableConfig,
-    AnvilConfig,
-    MatrixConfig,
-    MuonConfig,
-    NormsAdamWConfig,
-    NorMuonConfig,
-    SpeedrunOptimConfig,
-)
-from llama_c4.config.workers import require_scalar
-from llama_c4.optim.group_selection import Group
-from llama_c4.optim.roles import ParameterInfo
+from llama_c4.config.param_groups import list_patterns, list_roles
+from llama_c4.config.schema import ParamGroupConfig, Role
 
-DOWN_PROJECTION_SUFFIX = "ffn.w_down.weight"
-"""Name suffix of Llama's down projections."""
-ADAM_TABLE_ENTRIES = {
-    "mudd_w1": "mudd",
-    "mudd_w2": "mudd",
-    "mudd_w2g": "mudd",
-    "mudd_b2": "mudd_bias",
-    "mudd_gate_w1": "mudd_gate",
-    "mudd_gate_w2": "mudd_gate",
-    "mudd_gate_b2": "mudd_gate_bias",
-    "_mudd_gate_scale": "mudd_gate_bias",
-    "embedding.weight": "lm_head",
-    "lm_head.weight": "lm_head",
-    "norm.weight": "post_lambdas",
-}
-"""Maps a parameter name suffix to the entry of `optim.adam` that holds the parameter's Adam settings.
-
-A parameter without a listed suffix uses the entry that has the same name as the parameter.
-"""
+MAX_LISTED_NAMES = 16
 
 
-def build_param_groups(parameters: Sequence[ParameterInfo], *, weight_decay: float) -> list[Group]:
+@dataclass(frozen=True, eq=False)
+class ParameterInfo:
+    """A trainable parameter.
+
+    Attributes:
+        names: Its names in the model. A tied parameter has several, and `named_parameters` reports the first.
+        shape: Its shape, without the axis of packed workers.
+        is_transposed: True for a matrix that is stored as [inputs, outputs], as in transformers' Conv1D.
+    """
+
+    parameter: nn.Parameter
+    names: tuple[str, ...]
+    shape: tuple[int, ...]
+    role: Role
+    is_transposed: bool
+
+    @property
+    def name(self) -> str:
+        """The name that `named_parameters` reports."""
+        return self.names[0]
+
+
+def describe_parameters(model: nn.Module) -> list[ParameterInfo]:
+    """Describe the parameters that require a gradient, in the order of `named_parameters`."""
+    names: dict[nn.Parameter, list[str]] = {}
+    for name, p in model.named_parameters(remove_duplicate=False):
+        names.setdefault(p, []).append(name)
+    owners: dict[nn.Parameter, list[nn.Module]] = {p: [] for p in names}
+    for module in model.modules():
+        for p in module.parameters(recurse=False):
+            owners[p].append(module)
+    first_axis = 0 if getattr(model, "num_workers", None) is None else 1
+    shapes = {p: tuple(p.shape[first_axis:]) for p in names}
+    roles = {p: _classify(model, names[p][0], shapes[p], owners[p]) for p in names}
+    if (head := _find_head(model, roles, names, shapes, owners)) is not None:
+        roles[head] = "head"
+    return [
+        ParameterInfo(p, tuple(names[p]), shapes[p], roles[p], len(shapes[p]) == 2 and _is_conv1d(owners[p][0]))
+        for p in names
+        if p.requires_grad
+    ]
+
+
+def _classify(model: nn.Module, name: str, shape: tuple[int, ...], owners: list[nn.Module]) -> Role:
+    """Determine a parameter's role. An untied head is classified as a matrix."""
+    config = getattr(model, "config", None)
+    vocab_size, context_length = getattr(config, "vocab_size", None), getattr(config, "context_length", None)
+    if banks := getattr(model, "banks", None):
+        is_table = len(shape) == 2 and vocab_size is not None and max(shape) % vocab_size == 0
+        return "matrix" if name in banks else "embedding" if is_table else "scalar"
+    if any(isinstance(owner, nn.Embedding | nn.EmbeddingBag) for owner in owners):
+        return "embedding"
+    if len(shape) < 2:
+        is_leaf = next(owners[0].children(), None) is None
+        is_norm = (is_leaf and "norm" in type(owners[0]).__name__.lower()) or "norm" in name.rpartition(".")[2]
+        return "norm" if is_norm else "scalar"
+    if _is_linear(owners[0]):
+        return "matrix"
+    if isinstance(owners[0], nn.LayerNorm | nn.RMSNorm):
+        return "norm"
+    is_attention = isinstance(owners[0], nn.MultiheadAttention)
+    if shape[-2] in (vocab_size, context_length) and not _is_repeated(name) and not is_attention:
+        return "embedding"  # a table that is a bare nn.Parameter
+    return "matrix" if len(shape) == 2 and min(shape) > 1 else "scalar"
+
+
+def _find_head(
+    model: nn.Module,
+    roles: dict[nn.Parameter, Role],
+    names: dict[nn.Parameter, list[str]],
+    shapes: dict[nn.Parameter, tuple[int, ...]],
+    owners: dict[nn.Parameter, list[nn.Module]],
+) -> nn.Parameter | None:
+    """Find the matrix that maps to the vocabulary, or None if the output layer uses the token table."""
+    tables = [p for p, role in roles.items() if role == "embedding"]
+    if getattr(model, "banks", None) or any(_is_linear(owner) for p in tables for owner in owners[p]):
+        return None
+    # A model may pad its vocabulary, and then its token table is padded too.
+    sizes = {getattr(getattr(model, "config", None), "vocab_size", None)}
+    sizes.add(max((shapes[p][-2] for p in tables), default=None))
+    candidates = [p for p, role in roles.items() if role == "matrix" and sizes & set(shapes[p])]
+    if len(candidates) == 1:
+        return candidates[0]
+    # Hidden layers happen to be as wide as the vocabulary. Unlike the head, they are in a list of blocks.
+    outputs = {p: shapes[p][_is_conv1d(owners[p][0])] for p in candidates if not _is_repeated(names[p][0])}
+    return next((p for p in reversed(outputs) if outputs[p] in sizes), None)
+
+
+def _is_conv1d(module: nn.Module) -> bool:
+    return any(base.__name__ == "Conv1D" for base in type(module).__mro__)
+
+
+def _is_linear(module: nn.Module) -> bool:
+    return isinstance(module, nn.Linear) or _is_conv1d(module)
+
+
+def _is_repeated(name: str) -> bool:
+    """Check whether a parameter is inside an nn.ModuleList or nn.Sequential."""
+    return any(part.isdigit() for part in name.split("."))
+
+
+@dataclass(frozen=True)
+class Group:
+    """Parameters that share all optimizer settings.
+
+    Attributes:
+        options: The optimizer's default options for these parameters, such as `weight_decay`.
+        name: The entry of `optim.groups` that selected the parameters, if any.
+        config: That entry's settings, which override `options`.
+    """
+
+    members: tuple[ParameterInfo, ...]
+    options: Mapping[str, Any]
+    name: str | None = None
+    config: ParamGroupConfig = field(default_factory=ParamGroupConfig)
+
+    @property
+    def key(self) -> str:
+        """The config section that holds the group's settings."""
+        return "optim" if self.name is None else f"optim.groups.{self.name}"
+
+    @property
+    def weight_decay(self) -> float:
+        """The weight decay that applies to the group."""
+        return self.options["weight_decay"] if self.config.weight_decay is None else self.config.weight_decay
+
+    def get_peak_lr(self, optim_lr: float) -> float | None:
+        """Return the peak learning rate that `optim.groups` sets, or None if it sets none."""
+        return self.config.lr if self.config.lr_ratio is None else self.config.lr_ratio * optim_lr
+
+
+def build_decay_groups(parameters: Sequence[ParameterInfo], *, weight_decay: float) -> list[Group]:
     """Split the parameters into a group with weight decay and one without, preserving their order.
 
     Parameters with two or more dimensions get weight decay. A tied tensor is a single parameter, so it decays once.
@@ -55,88 +171,69 @@ def build_param_groups(parameters: Sequence[ParameterInfo], *, weight_decay: flo
     ]
 
 
-def build_matrix_groups(
-    parameters: Sequence[ParameterInfo], banks: Mapping[str, Sequence[float]], optim: MatrixConfig
-) -> list[Group]:
-    """Build the parameter groups of a Muon-style optimizer.
+def split_groups(defaults: Sequence[Group], configs: Mapping[str, ParamGroupConfig]) -> list[Group]:
+    """Split each default group by the entry of `optim.groups` that selects its parameters. Drop empty groups.
 
-    Parameters with the role `matrix` are orthogonalized. The others use AdamW, or the per-parameter Adam settings in
-    `optim.adam`. Every group has the options `role` (matrix, embedding, norm or adam), `lr_ratio` and `weight_decay`.
-
-    Args:
-        banks: The per-matrix learning-rate ratios of each parameter that stacks several matrices.
+    The result does not depend on the order of the entries.
 
     Raises:
-        ConfigError: The model has no matrices, or `optim.adam` has no entry for a parameter.
+        ConfigError: An entry selects no parameter, or two entries of equal precedence select the same one.
     """
-    if not any(info.role == "matrix" for info in parameters):
-        raise ConfigError(
-            f"optim={optim.name}: the model has no trainable matrix other than its embedding and head. Set optim=adamw."
-        )
-    matrices = [info for info in parameters if info.role == "matrix" and info.name not in banks]
-    down_projections = _find_down_projections(parameters)
-    shared = {"role": "matrix", "weight_decay": require_scalar(optim.weight_decay)}
-    groups = [
-        Group(
-            tuple(i for i in matrices if (i in down_projections, i.is_transposed) == (is_down, is_transposed)),
-            shared | {"lr_ratio": optim.down_lr_ratio if is_down else 1.0, "is_transposed": is_transposed},
-        )
-        for is_down in (False, True)
-        for is_transposed in (False, True)
-    ]
-    for info in parameters:
-        if info.name in banks:
-            ratios = torch.tensor(banks[info.name], dtype=info.parameter.dtype, device=info.parameter.device)
-            groups.append(Group((info,), shared | {"lr_ratio": ratios.view(*info.shape[:-2], 1, 1)}))
-    others = [info for info in parameters if info.role != "matrix"]
-    if isinstance(optim, SpeedrunOptimConfig):
-        return groups + _build_table_groups(others, optim.adam)
-    return groups + _build_adamw_groups(others, optim)
-
-
-def _find_down_projections(parameters: Sequence[ParameterInfo]) -> set[ParameterInfo]:
-    """Find the MLPs' output matrices: by name in a Llama, or else those that reduce to the embedding's width."""
-    if named := {info for info in parameters if info.name.endswith(DOWN_PROJECTION_SUFFIX)}:
-        return named
-    sizes = {i: i.shape[::-1] if i.is_transposed else i.shape for i in parameters if i.role == "matrix"}
-    widths = {info.shape[-1] for info in parameters if info.role in ("embedding", "head")}
-    return {info for info, (*_, outputs, inputs) in sizes.items() if outputs in widths and inputs > outputs}
-
-
-def _build_adamw_groups(
-    parameters: Sequence[ParameterInfo], optim: MuonConfig | NorMuonConfig | AnvilConfig
-) -> list[Group]:
-    """Build the AdamW groups: embeddings and heads (two or more dimensions) with weight decay, norms without."""
-    decayed, others = build_param_groups(parameters, weight_decay=optim.embedding.weight_decay)
-    return [
-        Group(decayed.members, {**decayed.options, "role": "embedding", **_adamw_options(optim.embedding)}),
-        Group(others.members, {**others.options, "role": "norm", **_adamw_options(optim.norms)}),
-    ]
-
-
-def _adamw_options(config: NormsAdamWConfig) -> dict[str, Any]:
-    return {"lr_ratio": config.lr_ratio, "betas": (config.beta1, config.beta2), "eps": config.eps}
-
-
-def _build_table_groups(parameters: Sequence[ParameterInfo], table: AdamTableConfig) -> list[Group]:
-    """Build one group for each entry of `optim.adam` that is in use."""
-    entries = {
-        info: next((entry for suffix, entry in ADAM_TABLE_ENTRIES.items() if info.name.endswith(suffix)), info.name)
-        for info in parameters
-    }
-    if unknown := [
-        info.name for info, entry in entries.items() if not isinstance(getattr(table, entry, None), AdamGroupConfig)
-    ]:
-        raise ConfigError(f"optim=speedrun: optim.adam has no entry for {', '.join(unknown)}. Set optim=anvil.")
+    selection = _select([info for group in defaults for info in group.members], configs)
     groups = []
-    for entry in dict.fromkeys(entries.values()):
-        config: AdamGroupConfig = getattr(table, entry)
-        options = {
-            "role": "adam",
-            "lr_ratio": table.lr_ratio * config.lr_ratio,
-            "betas": (config.beta1, config.beta2),
-            "eps": table.eps,
-            "weight_decay": config.weight_decay,
-        }
-        groups.append(Group(tuple(info for info in parameters if entries[info] == entry), options))
+    for default in defaults:
+        for name in (None, *sorted(configs)):
+            if members := tuple(info for info in default.members if selection.get(info) == name):
+                config = default.config if name is None else configs[name]
+                groups.append(replace(default, members=members, name=name, config=config))
     return groups
+
+
+def _select(parameters: Sequence[ParameterInfo], configs: Mapping[str, ParamGroupConfig]) -> dict[ParameterInfo, str]:
+    selection = {}
+    for info in parameters:
+        matches = [name for name in sorted(configs) if _matches(info, name, configs[name])]
+        by_pattern = [name for name in matches if configs[name].pattern is not None]
+        if len(winners := by_pattern or matches) > 1:
+            kind = "patterns" if by_pattern else "roles"
+            raise ConfigError(
+                f"optim.groups.{winners[0]} and optim.groups.{winners[1]} both select {info.name}. Change their {kind} "
+                "so that they do not overlap; only a pattern can take parameters from a role."
+            )
+        if winners:
+            selection[info] = winners[0]
+    for name, config in sorted(configs.items()):
+        for pattern in list_patterns(config):
+            if not any(fnmatchcase(alias, pattern) for info in parameters for alias in info.names):
+                raise ConfigError(
+                    f"optim.groups.{name}.pattern={pattern} matches no trainable parameter. A pattern must match a "
+                    f"whole name: {summarize_names(parameters)}."
+                )
+        if name not in selection.values():
+            raise ConfigError(_describe_empty_group(name, config, parameters))
+    return selection
+
+
+def _matches(info: ParameterInfo, name: str, config: ParamGroupConfig) -> bool:
+    roles, patterns = list_roles(name, config), list_patterns(config)
+    has_name = any(fnmatchcase(alias, pattern) for alias in info.names for pattern in patterns)
+    return (not roles or info.role in roles) and (not patterns or has_name)
+
+
+def _describe_empty_group(name: str, config: ParamGroupConfig, parameters: Sequence[ParameterInfo]) -> str:
+    if any(_matches(info, name, config) for info in parameters):
+        return f"optim.groups.{name} has no effect, because other groups' patterns take all its parameters. Remove it."
+    roles = dict.fromkeys(info.role for info in parameters)
+    listed = "; ".join(f"{role}: {summarize_names(i for i in parameters if i.role == role)}" for role in roles)
+    is_tied = "head" in list_roles(name, config) and "head" not in roles
+    note = " A head that is tied to the embedding has the role embedding." if is_tied else ""
+    return f"optim.groups.{name} selects no trainable parameter.{note} Choose from these roles and names. {listed}."
+
+
+def summarize_names(parameters: Iterable[ParameterInfo], limit: int = MAX_LISTED_NAMES) -> str:
+    """List parameter names. Names that differ only in an index are merged, as in `layers.*.norm.weight`."""
+    by_pattern: dict[str, list[str]] = {}
+    for info in parameters:
+        by_pattern.setdefault(re.sub(r"(?<![^.])\d+(?![^.])", "*", info.name), []).append(info.name)
+    names = [pattern if len(matches) > 1 else matches[0] for pattern, matches in by_pattern.items()]
+    return ", ".join(names[:limit]) + (", …" if len(names) > limit else "")

@@ -21,8 +21,6 @@ from llama_c4.run.trunk_rules import keeps_trunk
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.training_plan import select_checkpoint_epochs
 
-NUM_OPTIMIZER_STATES = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
-"""Optimizer → number of state values per parameter. Unlisted optimizers have two, like AdamW."""
 NUM_RECOVERY_CHECKPOINTS = 2
 """Periodic checkpoints that a run keeps while it trains. During gradient accumulation, they also hold the gradients."""
 
@@ -70,9 +68,9 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_
     is_custom = isinstance(config.optim, CustomOptimConfig) or isinstance(config.model, CustomModelConfig)
     if at_least and (is_custom or config.optim.groups):
         return bytes_per_value * num_parameters(config.model) * (num_workers(config.topology) or 1)
-    num_values = (1 + NUM_OPTIMIZER_STATES.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
-    if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
-        num_values -= num_non_embedding_parameters(config.model)
+    num_values = (1 + config.optim.num_states + in_update) * num_parameters(config.model)
+    if (num_matrix_states := config.optim.num_matrix_states) is not None:
+        num_values += (num_matrix_states - config.optim.num_states) * num_non_embedding_parameters(config.model)
     return (bytes_per_value * num_values + estimate_outer_state_bytes(config)) * (num_workers(config.topology) or 1)
 
 

@@ -27,7 +27,7 @@ from llama_c4.model.accounting import (
     num_budget_parameters,
     num_parameters,
 )
-from llama_c4.optim.momentum_schedule import check_scheduled_steps
+from llama_c4.optim.lr_schedule import check_scheduled_steps
 from llama_c4.training_plan import TrainingPlan, build_plan, select_checkpoint_epochs
 
 _build_plan = cache(build_plan)  # checks and forecasts request the same plan repeatedly

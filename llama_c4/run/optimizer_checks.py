@@ -17,15 +17,11 @@ from llama_c4.model.custom import CustomModel
 from llama_c4.model.llama import Llama
 from llama_c4.model.speedrun.model import Speedrun
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
-from llama_c4.optim.combined import CombinedOptimizer, list_members
-from llama_c4.optim.custom import MUON_FLAG, CustomPlan
-from llama_c4.optim.evaluation_weights import has_modes
-from llama_c4.optim.group_lrs import LR_FACTOR, has_single_lr
-from llama_c4.optim.group_selection import summarize_names
+from llama_c4.optim.custom.evaluation_weights import has_modes
+from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.optim.matrix_optimizer import MatrixOptimizer
-from llama_c4.optim.roles import describe_parameters
-from llama_c4.optim.sgd import Descent
+from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, RuleOptimizer, get_rule, has_single_lr, list_members
+from llama_c4.optim.param_groups import describe_parameters, summarize_names
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -104,16 +100,17 @@ def _schedule_decays(config: RunConfig, plan: TrainingPlan) -> bool:
 def _describe_groups(config: RunConfig, model: nn.Module, optimizer: torch.optim.Optimizer) -> Iterator[str]:
     """Describe each group in one line, unless the groups are just the usual ones of this optimizer and model."""
     is_usual = not config.optim.groups and has_single_lr(optimizer) and MUON_FLAG not in optimizer.param_groups[0]
-    if is_usual and not (isinstance(optimizer, MatrixOptimizer) and isinstance(config.model, CustomModelConfig)):
+    selects_matrices = (rule := get_rule(optimizer)) is not None and not rule.is_elementwise
+    if is_usual and not (selects_matrices and isinstance(config.model, CustomModelConfig)):
         return
     infos = {info.parameter: info for info in describe_parameters(model)}
     for member in list_members(optimizer):
         for group in member.param_groups:
-            name = config.optim.name if isinstance(member, MatrixOptimizer | Descent) else type(member).__name__
-            lr, is_adam = get_reference_lr(config.optim) * group.get(LR_FACTOR, 1.0), not group.get(MUON_FLAG, True)
-            if isinstance(member, MatrixOptimizer):
-                lr *= group["lr_ratio"] if isinstance(group["lr_ratio"], float) else 1.0  # a bank has several
-                is_adam = group["role"] != "matrix"
+            name, is_adam = type(member).__name__, not group.get(MUON_FLAG, True)
+            lr = get_reference_lr(config.optim) * group.get(LR_FACTOR, 1.0)
+            if isinstance(member, RuleOptimizer):
+                name, is_adam = member.rule.name, member.rule.for_group(group) is not member.rule
+                lr *= ratio if isinstance(ratio := group.get("lr_ratio"), float) else 1.0  # a bank has several
             names = summarize_names((infos[p] for p in group["params"] if p in infos), limit=4)
             yield (
                 f"parameter group: {name}{' (Adam part)' * is_adam}, lr {lr:.3g}, "

@@ -21,7 +21,8 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.optim.custom import (
+from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
+from llama_c4.optim.custom.plan import (
     CLOSURE_HINT,
     GROUPS_HINT,
     MUON_FLAG,
@@ -30,10 +31,8 @@ from llama_c4.optim.custom import (
     bind_optimizer,
     select_matrices,
 )
-from llama_c4.optim.custom_state import build_custom_state, load_custom_state
-from llama_c4.optim.evaluation_weights import EvaluationWeights
-from llama_c4.optim.group_lrs import set_lr
-from llama_c4.optim.state_encoding import UnsupportedState
+from llama_c4.optim.custom.state import UnsupportedState, build_custom_state, load_custom_state
+from llama_c4.optim.optimizer import set_lr
 from llama_c4.runtime.seeding import preserve_rng_state
 from llama_c4.storage.checkpoint.format import to_plain
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.optim.state_encoding import KIND, StateCodec, UnsupportedState
+from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome

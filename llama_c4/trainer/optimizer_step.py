@@ -19,10 +19,9 @@ from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.custom import CustomModel
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
-from llama_c4.optim.evaluation_weights import EvaluationWeights
-from llama_c4.optim.group_lrs import set_lr
-from llama_c4.optim.matrix_optimizer import shard_orthogonalization
-from llama_c4.optim.named_state import build_named_optimizer_state, is_built_in, load_optimizer_state
+from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
+from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.optimizer import get_rule, set_lr
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.ranks import Ranks
@@ -120,8 +119,10 @@ class SingleModelEngine(AccumulatingEngine):
         if self.before_optimizer_step is None:
             set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
-        with self._limit_compilation(), shard_orthogonalization(self._optimizer, self._step_ranks):
-            step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
+        with self._limit_compilation():
+            step_with_scaled_gradients(
+                self._optimizer, gradients, scale, skip=self.divergence_check.skip, ranks=self._step_ranks
+            )
         self._evaluation_weights.has_stepped = True
         clipped = was_clipped(norm, self._max_norm)
         del gradients
@@ -132,7 +133,7 @@ class SingleModelEngine(AccumulatingEngine):
 
     def _limit_compilation(self) -> AbstractContextManager[Any]:
         """Keep a custom optimizer eager if the run is not compiled. heavyball would compile for minutes on a CPU."""
-        if self._runtime.compile_mode is not None or is_built_in(self._optimizer):
+        if self._runtime.compile_mode is not None or get_rule(self._optimizer) is not None:
             return nullcontext()
         return torch.compiler.set_stance("force_eager")
 
@@ -170,7 +171,8 @@ class SingleModelEngine(AccumulatingEngine):
 
     def use_training_weights(self) -> None:
         """Give the model its training weights, in case `evaluation_model` has replaced them."""
-        self._evaluation_weights.deactivate()
+        if self._evaluation_weights.are_active:
+            self._evaluation_weights.deactivate()
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:

@@ -27,7 +27,7 @@ from llama_c4.model.llama import Llama, build_llama_config, build_model
 from llama_c4.model.ops import attention, linear
 from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.roles import describe_parameters
+from llama_c4.optim.param_groups import describe_parameters
 from tests.model.test_accounting import measure_training_peak
 from tests.tiny_llama import llama_config
 

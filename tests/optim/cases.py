@@ -12,7 +12,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.fields import get_fields, get_variants
 from llama_c4.config.schema import CustomOptimConfig, MatrixConfig, RunConfig, SpeedrunOptimConfig
-from llama_c4.optim.build import build_optimizer, set_lr
+from llama_c4.optim.build import build_optimizer
+from llama_c4.optim.optimizer import set_lr, step_optimizer
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from tests.optim.references import multiplier
 from tests.tiny_llama import tiny_llama
 
@@ -54,12 +56,19 @@ def gradients_at(update: int, model: nn.Module, *, scale: float = 1.0) -> dict[s
     return gradients
 
 
-def step(optimizer: torch.optim.Optimizer, model: nn.Module, update: int, *, scale: float = 1.0) -> None:
+def step(
+    optimizer: torch.optim.Optimizer,
+    model: nn.Module,
+    update: int,
+    *,
+    scale: float = 1.0,
+    ranks: Ranks = SINGLE_PROCESS,
+) -> None:
     gradients = gradients_at(update, model, scale=scale)
     for name, p in model.named_parameters():
         p.grad = gradients[name]
     set_lr(optimizer, LRS[update % len(LRS)])
-    optimizer.step()
+    step_optimizer(optimizer, ranks)
 
 
 def trained(

@@ -10,7 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.optim.accum_adamw import AccumAdamW
+from llama_c4.optim.elementwise import AccumAdamW
+from llama_c4.optim.optimizer import RuleOptimizer
 from tests.tiny_training import bitwise_equal
 
 SHAPES = [(3, 2), (4,), (2, 2, 2)]
@@ -28,11 +29,11 @@ def gradient(update: int, p: Tensor) -> Tensor:
     return torch.randn(p.shape, generator=random, dtype=torch.float64).to(p.dtype)
 
 
-def build(params: list[nn.Parameter], **changes: Any) -> AccumAdamW:
-    return AccumAdamW(params, **(SETTINGS | changes))
+def build(params: list[Any], **changes: Any) -> RuleOptimizer:
+    return RuleOptimizer(params, AccumAdamW(), **(SETTINGS | {"foreach": False} | changes))
 
 
-def train(optimizer: AccumAdamW, params: list[nn.Parameter], updates: range, *, scale: float = 1.0) -> None:
+def train(optimizer: RuleOptimizer, params: list[nn.Parameter], updates: range, *, scale: float = 1.0) -> None:
     for update in updates:
         for p in params:
             p.grad = scale * gradient(update, p)
@@ -90,7 +91,7 @@ def test_matches_reference_on_the_gradient_history(
 def test_window_1_matches_torch_adamw_with_groups_and_missing_gradients(foreach: bool) -> None:
     ours, theirs = parameters(), parameters()
     groups = [[{"params": p[:1], "weight_decay": 0.3}, {"params": p[1:]}] for p in (ours, theirs)]
-    optimizer = AccumAdamW(groups[0], **(SETTINGS | {"window": 1}), foreach=foreach)
+    optimizer = build(groups[0], window=1, foreach=foreach)
     other = torch.optim.AdamW(groups[1], lr=0.01, betas=(0.6, 0.85), eps=1e-8, weight_decay=0.1, foreach=False)
     for update in range(7):
         for p, q in zip(ours, theirs, strict=True):

@@ -9,8 +9,9 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.optim.build import build_optimizer, set_lr
+from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.optimizer import set_lr
 from tests.tiny_training import TinyModel, accum_adamw, adamw
 
 KERNELS = ["auto", "fused", "foreach", "plain"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import io
 from collections.abc import Iterator
 from typing import Any
@@ -12,14 +13,14 @@ from torch import nn
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.optim.build import OPTIMIZERS, build_optimizer, set_lr
-from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.build import RULES, build_optimizer
+from llama_c4.optim.named_state import build_header, build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.optimizer import set_lr
 from tests.optim.cases import (
     BUILT_IN,
     LRS,
     NAMES,
     TORCH,
-    VARIANTS,
     decay_fraction,
     gradients_at,
     optim_config,
@@ -41,8 +42,31 @@ def has_kernel(name: str, kernel: str) -> bool:
     return kernel != "fused" or name == "adamw"
 
 
-def test_every_configured_optimizer_has_a_builder_and_a_reference() -> None:
-    assert set(OPTIMIZERS) == {VARIANTS[name] for name in BUILT_IN} and set(BUILT_IN) <= set(REFERENCES) <= set(NAMES)
+def test_every_configured_optimizer_has_a_rule_and_a_reference() -> None:
+    assert set(RULES) == set(BUILT_IN) <= set(REFERENCES) <= set(NAMES)
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_schema_states_the_size_of_the_state_and_options_of_the_groups(name: str) -> None:
+    optim, model = optim_config(name), tiny_llama()
+    optimizer = build_optimizer(optim, model, kernel="auto")
+    step(optimizer, model, 0)
+    num_matrix_states = optim.num_states if optim.num_matrix_states is None else optim.num_matrix_states
+    for key, expected in (("embedding.weight", optim.num_states), ("layers.0.ffn.w_up.weight", num_matrix_states)):
+        p = model.get_parameter(key)
+        assert sum(getattr(value, "shape", None) == p.shape for value in optimizer.state[p].values()) == expected
+    assert set(optim.group_options) - {"beta1", "beta2"} <= optimizer.param_groups[-1].keys()
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_a_copy_takes_the_same_step(name: str) -> None:
+    model = tiny_llama()
+    optimizer = build_optimizer(optim_config(name), model, kernel="auto")
+    step(optimizer, model, 0)
+    copied_model, copied_optimizer = copy.deepcopy((model, optimizer))
+    step(optimizer, model, 1)
+    step(copied_optimizer, copied_model, 1)
+    assert bitwise_equal(weights(copied_model), weights(model))
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
@@ -178,7 +202,7 @@ def test_state_of_another_optimizer_is_rejected(name: str, other: str) -> None:
     if name == other:
         load_optimizer_state(ours, model, build_named_optimizer_state(theirs, model))
         return
-    with pytest.raises(CheckpointError, match=type(theirs).__name__):
+    with pytest.raises(CheckpointError, match=build_header(theirs)["name"]):
         load_optimizer_state(ours, model, build_named_optimizer_state(theirs, model))
     assert not ours.state
 
@@ -299,7 +323,7 @@ def test_short_training_reduces_the_loss(name: str) -> None:
     ("name", "stored"),
     [("adamw", "AdamW"), ("accum_adamw", "AccumAdamW"), ("sgd", "Descent"), ("muon", "MatrixOptimizer")],
 )
-def test_optimizer_class_keeps_the_name_that_checkpoints_store(name, stored):
+def test_optimizer_keeps_the_name_that_checkpoints_store(name, stored):
     model = tiny_llama()
     optimizer = build_optimizer(optim_config(name), model, kernel="auto")
     assert build_named_optimizer_state(optimizer, model)["name"] == stored

@@ -11,9 +11,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.pack import compute_pack_key
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.group_lrs import has_single_lr, set_lr
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.optimizer import has_single_lr, set_lr
 from llama_c4.optim.stability_threshold import compute_stability_scale
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.cases import BUILT_IN, LRS, gradients_at, optim_config, step, trained

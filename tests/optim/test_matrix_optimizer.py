@@ -9,10 +9,11 @@ from torch import nn
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import AnvilConfig, NorMuonConfig
-from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.momentum_schedule import compute_momentum
-from llama_c4.optim.muon_variants import MATRIX_RULES, build_rule, normalize_by_second_moment
+from llama_c4.optim.build import build_optimizer
+from llama_c4.optim.lr_schedule import compute_momentum
+from llama_c4.optim.muon import MATRIX_RULES, MatrixRule, normalize_by_second_moment
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.optimizer import set_lr
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.cases import LRS, gradients_at, optim_config, trained
 from tests.optim.references import REFERENCES
@@ -23,8 +24,12 @@ every_rule = pytest.mark.parametrize("name", NAMES)
 rules_with_adamw = pytest.mark.parametrize("name", NAMES[:3])
 
 
+def build_rule(name: str) -> MatrixRule:
+    return next(rule(optim_config(name)) for rule in MATRIX_RULES if rule.name == name)
+
+
 def test_every_matrix_optimizer_is_tested_here() -> None:
-    assert {type(optim_config(name)) for name in NAMES} == set(MATRIX_RULES)
+    assert {rule.name for rule in MATRIX_RULES} == set(NAMES)
 
 
 @rules_with_adamw
@@ -115,10 +120,10 @@ def test_batched_directions_match_separate_directions(name: str) -> None:
     random = torch.Generator().manual_seed(1)
     shapes = [(4, 7), (7, 4), (4, 7), (7, 4)]
     grads = [torch.randn(shape, generator=random, dtype=torch.float64) for shape in shapes]
-    rule = build_rule(optim_config(name))
+    rule = build_rule(name)
 
     def states() -> list[dict[str, torch.Tensor]]:
-        return [{key: g.new_zeros(shape) for key, shape in rule.shapes(g).items()} for g in grads]
+        return [{key: g.new_zeros(shape) for key, shape in rule.state_shapes(g).items()} for g in grads]
 
     batched, separate = states(), states()
     for step in range(4):
@@ -133,8 +138,8 @@ def test_batched_directions_match_separate_directions(name: str) -> None:
 def test_transposed_matrix_gets_the_transposed_direction(name: str) -> None:
     random = torch.Generator().manual_seed(1)
     g = torch.randn(4, 7, generator=random, dtype=torch.float64)
-    rule = build_rule(optim_config(name))
-    wide, tall = ({key: x.new_zeros(shape) for key, shape in rule.shapes(x).items()} for x in (g, g.mT))
+    rule = build_rule(name)
+    wide, tall = ({key: x.new_zeros(shape) for key, shape in rule.state_shapes(x).items()} for x in (g, g.mT))
     torch.testing.assert_close(
         rule.compute_directions(0, [g], [wide])[0], rule.compute_directions(0, [g.mT], [tall])[0].mT
     )

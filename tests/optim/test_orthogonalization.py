@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.optim.muon_variants import ANVIL_MARGINS
+from llama_c4.optim.muon import ANVIL_MARGINS
 from llama_c4.optim.orthogonalization import (
     ANVIL_COEFFICIENTS,
     NEWTON_SCHULZ,

@@ -12,13 +12,13 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import find_leaf
 from llama_c4.data.batch import Batch
-from llama_c4.optim.packed_optimizer import INITIAL_STEP, MOMENT_KEYS
+from llama_c4.optim.build import RULES
 from llama_c4.trainer.lanes import Lane
-from tests.optim.cases import BUILT_IN, NAMES, VARIANTS, optim_config
+from tests.optim.cases import BUILT_IN, NAMES, optim_config
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 
-CASES = [pytest.param(name, marks=() if VARIANTS[name] in MOMENT_KEYS else pytest.mark.slow) for name in BUILT_IN]
+CASES = [pytest.param(name, marks=() if RULES[name].is_elementwise else pytest.mark.slow) for name in BUILT_IN]
 LISTS: dict[str, tuple[Any, Any]] = {
     "lr": (0.01, 0.03), "beta1": (0.9, 0.5), "beta2": (0.98, 0.9), "momentum": (0.9, 0.3), "eps": (1e-8, 1e-6),
     "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1),
@@ -51,7 +51,6 @@ def assert_same_weights(actual: dict[str, torch.Tensor], engine: Any) -> None:
 
 @pytest.mark.slow
 def test_optimizer_supports_packing_or_is_rejected() -> None:
-    assert set(INITIAL_STEP) == set(MOMENT_KEYS)
     for name in NAMES:
         if name in BUILT_IN:
             compose_config(["topology=packed4_awc", f"optim={name}"])

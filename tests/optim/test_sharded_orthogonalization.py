@@ -11,9 +11,8 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.combined import CombinedOptimizer
-from llama_c4.optim.matrix_optimizer import shard_orthogonalization
-from llama_c4.optim.sharded_orthogonalization import assign_matrices
+from llama_c4.optim.optimizer import CombinedOptimizer
+from llama_c4.optim.orthogonalization import assign_matrices
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from tests.optim.cases import optim_config, step
 from tests.tiny_llama import tiny_llama
@@ -55,12 +54,12 @@ def train_cases(ranks: Ranks, cases: dict[str, tuple[Any, str]]) -> dict[str, tu
         if label == "one matrix":  # fewer matrices than ranks
             member.register_step_pre_hook(keep_one_matrix_gradient)
         for update in range(4):
-            with shard_orthogonalization(optimizer, ranks), FlopCounterMode(display=False) as counter:
-                step(optimizer, model, update)
+            with FlopCounterMode(display=False) as counter:
+                step(optimizer, model, update, ranks=ranks)
         state = {"model": model.state_dict(), "optimizer": member.state_dict()["state"]}
         results[label] = (copy.deepcopy(state), counter.get_total_flops())
         if ranks.is_rank_zero:
-            step(optimizer, model, 4)  # would hang if the step were still a collective
+            step(optimizer, model, 4)  # would hang if every step were a collective
     return results
 
 

@@ -17,11 +17,11 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import SpeedrunOptimConfig
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.recording.second_order import build_norm_ball
-from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.momentum_schedule import compute_momentum, rescale_steps
+from llama_c4.optim.build import build_optimizer
+from llama_c4.optim.lr_schedule import compute_momentum, rescale_steps
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
+from llama_c4.optim.optimizer import compute_decay_rates, set_lr
 from llama_c4.optim.stability_threshold import compute_stability_scale
-from llama_c4.optim.weight_decay import compute_decay_rates
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.references import ANVIL

@@ -8,7 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from llama_c4.optim.sgd import Descent
+from llama_c4.optim.build import RULES
+from llama_c4.optim.optimizer import RuleOptimizer
 
 LR = 0.1
 
@@ -20,7 +21,7 @@ def threshold(form: str, beta: float) -> float:
 
 def final(form: str, beta: float, curvature: float, *, updates: int) -> float:
     x = nn.Parameter(torch.ones(1, dtype=torch.float64))
-    optimizer = Descent([x], variant=form, lr=LR, momentum=beta, weight_decay=0.0, foreach=False)
+    optimizer = RuleOptimizer([x], RULES[form](), lr=LR, momentum=beta, weight_decay=0.0, foreach=False)
     for _ in range(updates):
         x.grad = curvature * x.detach()
         optimizer.step()

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.optim.state_encoding import KIND, StateCodec, UnsupportedState
+from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
 from llama_c4.storage.checkpoint.format import to_plain
 
 CALLS: list[str] = []
@@ -150,7 +150,7 @@ def test_archive_and_unencoded_bytes_are_rejected() -> None:
 @pytest.mark.parametrize(
     "class_name",
     [(__name__, "Finalized"), (__name__, "record_call"), (__name__, "SimpleNamespace"), ("functools", "partialmethod"),
-     ("llama_c4.optim.group_selection", "Group"), ("this", "Anything")],
+     ("llama_c4.optim.param_groups", "Group"), ("this", "Anything")],
 )  # fmt: skip
 def test_foreign_class_is_neither_imported_nor_created(class_name: tuple[str, str]) -> None:
     CALLS.clear()

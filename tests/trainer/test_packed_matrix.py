@@ -14,7 +14,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import OuterConfig
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.group_lrs import set_lr
+from llama_c4.optim.optimizer import set_lr
 from llama_c4.trainer.cuda_graphs import GraphedPackedEngine
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from tests.optim.cases import optim_config

@@ -14,14 +14,12 @@ from llama_c4.config.schema import (
     AnvilConfig,
     CustomOptimConfig,
     LlamaConfig,
-    MomentumConfig,
     MuonConfig,
     NorMuonConfig,
     OptimConfig,
     ParamGroupConfig,
     Role,
     RunConfig,
-    SGDConfig,
 )
 from llama_c4.config.workers import broadcast_to_workers
 
@@ -101,12 +99,12 @@ def _check_options(key: str, group: ParamGroupConfig, optim: OptimConfig) -> Ite
         for nested_key, path in list_nested_targets(key, options):
             yield f"{nested_key}._target_={path}: a group's options are plain values. Also set {key}._target_=CLASS."
         return
-    adam_options = [name for name in BUILT_IN_OPTIONS if name != "momentum"]
-    valid = [] if isinstance(optim, SGDConfig) else ["momentum"] if isinstance(optim, MomentumConfig) else adam_options
     for name, value in options.items():
         assignment = f"{key}.{name}={format_value(value)}"
-        if name not in valid:
-            settings = ", ".join(["role", "pattern", "lr_ratio", "lr", "weight_decay", "_target_", *valid])
+        if name not in optim.group_options:
+            settings = ", ".join(
+                ["role", "pattern", "lr_ratio", "lr", "weight_decay", "_target_", *optim.group_options]
+            )
             yield f"{assignment} has no effect with optim={optim.name}. Remove it; a group can set {settings}."
         elif not BUILT_IN_OPTIONS[name][1](value):
             yield f"{assignment}: expected {BUILT_IN_OPTIONS[name][0]}."

@@ -22,7 +22,6 @@ from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import (
-    AdamWConfig,
     C4FilesConfig,
     ConstantConfig,
     CustomModelConfig,
@@ -313,7 +312,7 @@ def check_kernels(config: RunConfig) -> Iterator[str]:
             f"runtime.attention={runtime.attention} has no kernel for runtime.precision={runtime.precision}. "
             "Set runtime.attention=auto, math or reference, or runtime.precision=bfloat16."
         )
-    if runtime.optimizer_kernel == "fused" and not isinstance(optim, AdamWConfig):
+    if runtime.optimizer_kernel == "fused" and not optim.has_fused_kernel:
         yield (
             f"runtime.optimizer_kernel=fused is not available for optim={optim.name}. "
             "Set runtime.optimizer_kernel=auto, foreach or plain."

@@ -41,7 +41,7 @@ from llama_c4.dynamics.recording.context import (
 from llama_c4.dynamics.recording.micro_batches import MicroBatchRows, MicroBatchStats
 from llama_c4.dynamics.recording.second_order import measure_block_curvature
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
-from llama_c4.optim.weight_decay import compute_decay_rates
+from llama_c4.optim.optimizer import compute_decay_rates
 
 # --- norms, cosines, ratios -------------------------------------------------------------------------------------------
 

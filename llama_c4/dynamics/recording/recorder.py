@@ -51,7 +51,7 @@ from llama_c4.dynamics.recording.second_order import (
 )
 from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient, swap_weights
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.optim.build import set_lr
+from llama_c4.optim.optimizer import set_lr
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.storage.checkpoint.paths import GRADIENTS_FOLDER, UPDATES_FOLDER

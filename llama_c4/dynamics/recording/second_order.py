@@ -31,8 +31,7 @@ from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
 from llama_c4.dynamics.recording.progress import ResumeState
-from llama_c4.optim.group_lrs import has_single_lr
-from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.optim.optimizer import get_rule, has_single_lr
 from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
 
 Scalars = dict[str, float]
@@ -247,13 +246,12 @@ def build_norm_ball(
 
     Returns None for optimizers other than sign descent and Muon, and if parameter groups have their own learning rates.
     """
-    if not has_single_lr(optimizer):
+    if (rule := get_rule(optimizer)) is None or not has_single_lr(optimizer):
         return None
-    update_rules = {group["semantics"].split("/")[0] for group in optimizer.param_groups if "semantics" in group}
-    if update_rules == {"sign"}:
+    if rule.update_norm == "max":
         return Cube()
-    if isinstance(optimizer, MatrixOptimizer) and update_rules == {"muon"}:
-        radii = optimizer.step_sizes()
+    if rule.update_norm == "spectral":
+        radii = rule.step_sizes(optimizer.param_groups)
         named_parameters = zip(layout.slices, parameters, strict=True)
         return SpectralBalls(layout, {name: radii[p] for name, p in named_parameters if p in radii})
     return None

@@ -13,7 +13,8 @@ from typing import Any, cast
 from llama_c4.config.architecture import INIT_FIELDS
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
-from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, LlamaConfig, ModelConfig, RunConfig
+from llama_c4.config.param_groups import list_optimizer_classes
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, RunConfig
 from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.storage.checkpoint.json_records import Origin
 from llama_c4.training_plan import TrainingPlan
@@ -102,7 +103,7 @@ def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str,
 
 def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str]:
     fixed = dict(_FIXED_IN_BRANCH)
-    if isinstance(config.optim, CustomOptimConfig) or any(group.class_path for group in config.optim.groups.values()):
+    if list_optimizer_classes(config.optim):
         fixed |= dict.fromkeys(("optim.groups.*.role", "optim.groups.*.pattern"), _OPTIMIZER_STATE)
     if "float64" in (config.runtime.precision, parent.runtime.precision):
         fixed["runtime.precision"] = "the tensors have another dtype"

@@ -25,8 +25,8 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.data.tokenization.tokenizer import PromptEncoder, find_id_difference, load_cached_tokenizer
 from llama_c4.log import get_logger
-from llama_c4.optim.group_lrs import LR_FACTOR
 from llama_c4.optim.lr_schedule import build_lr_function, max_tokens_for_extension
+from llama_c4.optim.optimizer import LR_FACTOR
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan
 from llama_c4.run.loading.model_tokenizer import find_tokenizer

@@ -14,7 +14,8 @@ from llama_c4.dynamics.estimators.sharpness import Cube, SpectralBalls, dual_nor
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.second_order import build_norm_ball
-from llama_c4.optim.build import build_optimizer, set_lr
+from llama_c4.optim.build import build_optimizer
+from llama_c4.optim.optimizer import set_lr
 from tests.dynamics.cases import Dense, ragged_set, trained_llama
 
 

@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective
-from llama_c4.optim.sgd import Descent
+from llama_c4.optim.build import RULES
+from llama_c4.optim.optimizer import RuleOptimizer
 from llama_c4.optim.stability_threshold import compute_stability_scale
 from tests.dynamics.cases import Dense, Quadratic, dense_hessian, ragged_set, trained_llama
 
@@ -104,8 +105,8 @@ def test_descent_diverges_just_above_one(form: str) -> None:
     matrix = torch.tensor([[3.0, 1.0], [1.0, 2.0]], dtype=torch.float64)
     for factor, settles in ((0.97, True), (1.03, False)):
         model = Quadratic(matrix)
-        options = {"variant": form, "momentum": 0.0 if form == "sgd" else 0.8, "weight_decay": 0.0, "foreach": False}
-        optimizer = Descent([model.x], lr=1.0, **options)  # type: ignore[arg-type]
+        options = {"momentum": 0.0 if form == "sgd" else 0.8, "weight_decay": 0.0, "foreach": False}
+        optimizer = RuleOptimizer([model.x], RULES[form](), lr=1.0, **options)
         ratio = relative_sharpness(Dense(matrix), compute_stability_scale(optimizer, [model.x]), tolerance=1e-12)[0]
         optimizer.param_groups[0]["lr"] = factor / ratio.top[0].value
         assert (distance(optimizer, matrix, model, updates=1500) < 1e-3) == settles
@@ -113,7 +114,7 @@ def test_descent_diverges_just_above_one(form: str) -> None:
 
 def test_optimizer_without_known_threshold_is_rejected() -> None:
     x = nn.Parameter(torch.ones(2))
-    signs = Descent([x], variant="sign", lr=1.0, momentum=0.9, weight_decay=0.0, foreach=False)
+    signs = RuleOptimizer([x], RULES["sign"](), lr=1.0, momentum=0.9, weight_decay=0.0, foreach=False)
     for optimizer in (signs, torch.optim.Adagrad([x])):
         with pytest.raises(ValueError, match="stability"):
             compute_stability_scale(optimizer, [x])

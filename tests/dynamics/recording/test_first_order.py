@@ -30,7 +30,8 @@ from llama_c4.dynamics.recording.progress import PartialResult
 from llama_c4.dynamics.recording.second_order import measure_curvature, measure_sharpness, measure_spectrum
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.sgd import Descent
+from llama_c4.optim.elementwise import Sign
+from llama_c4.optim.optimizer import RuleOptimizer
 from llama_c4.runtime.stop_signals import Stopped
 from tests.dynamics.cases import dense_hessian, ragged_set, trained_llama
 from tests.tiny_speedrun import tiny_speedrun
@@ -160,7 +161,7 @@ def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
     """As in `analyse`, the gradient must belong to the same loss as the Hessian, not to the mini-batch."""
     context = build_context()
     parameters = context.model.parameters()
-    signs = Descent(parameters, variant="sign", lr=LR, momentum=0.0, weight_decay=0.0, foreach=False)
+    signs = RuleOptimizer(parameters, Sign(), lr=LR, momentum=0.0, weight_decay=0.0, foreach=False)
     one_batch = Objective(context.model, ProbeSet("one", ragged_set().batches[:1]))
     uninterrupted = measure_sharpness(context := replace(context, optimizer=signs, objective=one_batch)).scalars
     noisy = replace(context.snapshot, gradient=2 * context.snapshot.gradient)

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.optim.combined import list_members
+from llama_c4.optim.optimizer import list_members
 from llama_c4.runtime.seeding import preserve_rng_state
 
 
@@ -28,12 +28,13 @@ class EvaluationWeights:
 
     Attributes:
         has_stepped: Set it once the optimizer has taken a step. Before that, `eval()` fails for some classes.
+        are_active: True while the parameters hold the evaluation weights.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizers: list[Any] = [member for member in list_members(optimizer) if has_modes(member)]
         self._training_weights: dict[Tensor, Tensor] = {}
-        self.has_stepped = False
+        self.has_stepped = self.are_active = False
 
     @property
     def are_separate(self) -> bool:
@@ -43,7 +44,7 @@ class EvaluationWeights:
     @torch.no_grad()
     def activate(self) -> None:
         """Give the parameters their evaluation weights, until `deactivate` is called."""
-        if self._training_weights or not self.are_separate:
+        if self.are_active or not self.are_separate:
             return
         for optimizer in self._optimizers:
             parameters = [p for group in optimizer.param_groups for p in group["params"]]
@@ -55,9 +56,11 @@ class EvaluationWeights:
             for p, copy, weights in zip(parameters, copies, evaluation_weights, strict=True):
                 p.copy_(copy)
                 self._training_weights[p], p.data = p.data, weights
+            self.are_active = True
 
     def deactivate(self) -> None:
         """Give the parameters their training weights."""
         while self._training_weights:
             p, weights = self._training_weights.popitem()
             p.data = weights
+        self.are_active = False

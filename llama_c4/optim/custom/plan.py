@@ -16,9 +16,9 @@ from llama_c4.config.instantiate import BoundTarget, bind_target, import_target
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomClass, CustomOptimConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
-from llama_c4.optim.evaluation_weights import has_modes
-from llama_c4.optim.group_lrs import LR_FACTOR
-from llama_c4.optim.group_selection import Group
+from llama_c4.optim.custom.evaluation_weights import has_modes
+from llama_c4.optim.optimizer import LR_FACTOR
+from llama_c4.optim.param_groups import Group
 from llama_c4.runtime.seeding import preserve_rng_state
 
 MUON_FLAG = "use_muon"

@@ -1,0 +1,1 @@
+"""Support for users' own optimizer classes and learning-rate schedules."""

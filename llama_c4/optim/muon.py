@@ -1,0 +1,442 @@
+"""Muon-style update rules: orthogonalized updates for the layers' matrices, and Adam for the other parameters.
+
+Each variant computes an update direction and a weight decay mask. A matrix [rows, columns] is then updated by
+
+    x ← x − lr · mask · wd · x − η · direction                Muon
+    x ← x − η · (lr · mask · wd · x + direction)              NorMuon, ANVIL
+
+with weight decay wd and the step size η = lr · m · r. m is the matrix's `lr_ratio`, and m = 0 freezes the matrix. The
+shape factor r is sqrt(max(1, rows/columns)) for `adjust_lr=original`, or 0.2 sqrt(max(rows, columns)) for
+`match_rms_adamw`.
+
+A bank is a parameter that stacks several matrices, [..., rows, columns]. Each of its matrices is updated separately.
+
+Shapes: a stack has k matrices, each with a shorter side s and a longer side l.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import (
+    AdamGroupConfig,
+    AnvilConfig,
+    MatrixConfig,
+    MuonConfig,
+    NorMuonConfig,
+    SpeedrunOptimConfig,
+)
+from llama_c4.config.workers import require_scalar
+from llama_c4.optim.elementwise import CautiousAdam
+from llama_c4.optim.lr_schedule import compute_momentum
+from llama_c4.optim.optimizer import ADAMW, AdamW, ParamGroup, RuleOptimizer, State, UpdateRule, list_gradients
+from llama_c4.optim.orthogonalization import (
+    ANVIL_COEFFICIENTS,
+    NEWTON_SCHULZ,
+    POLAR_EXPRESS,
+    Coefficients,
+    frobenius_norm,
+    normalize_frobenius,
+    orthogonalize,
+    orthogonalize_sharded_,
+    transpose_if_tall,
+)
+from llama_c4.optim.param_groups import Group, ParameterInfo, build_decay_groups
+from llama_c4.runtime.distributed.ranks import Ranks
+
+MIN_SECOND_MOMENT = 1e-10
+ANVIL_MARGINS = {"float32": 1.05, "bfloat16": 1.06}
+"""ANVIL divides each matrix by this multiple of its Frobenius norm, by matmul dtype.
+
+The iteration diverges for singular values above 1/1.05, and a rank-one matrix has σ = 1/margin. bfloat16 needs a larger
+margin because of rounding.
+"""
+DOWN_PROJECTION_SUFFIX = "ffn.w_down.weight"
+"""Name suffix of Llama's down projections."""
+ADAM_TABLE_ENTRIES = {
+    "mudd_w1": "mudd",
+    "mudd_w2": "mudd",
+    "mudd_w2g": "mudd",
+    "mudd_b2": "mudd_bias",
+    "mudd_gate_w1": "mudd_gate",
+    "mudd_gate_w2": "mudd_gate",
+    "mudd_gate_b2": "mudd_gate_bias",
+    "_mudd_gate_scale": "mudd_gate_bias",
+    "embedding.weight": "lm_head",
+    "lm_head.weight": "lm_head",
+    "norm.weight": "post_lambdas",
+}
+"""Maps a parameter name suffix to the entry of `optim.adam` that holds the parameter's Adam settings.
+
+A parameter without a listed suffix uses the entry that has the same name as the parameter.
+"""
+
+
+class MatrixRule(UpdateRule):
+    """Base class of the Muon variants: momentum, orthogonalization, then normalization.
+
+    Every group has the options `lr_ratio`, `weight_decay` and `role`: `matrix` for this rule, and `embedding`, `norm`
+    or `adam` for `adam_rule`. A matrix group with `is_transposed` stores its matrices as [columns, rows].
+
+    Attributes:
+        adam_rule: The rule for the parameters that are not orthogonalized.
+        coefficients: The steps of the orthogonalization.
+        has_cautious_decay: True if weight decay applies only to the elements of `decay_mask`.
+        scales_decay_by_step_size: If True, weight decay is lr · η · wd with step size η, instead of lr · wd.
+    """
+
+    stored_name = "MatrixOptimizer"
+    is_elementwise = False
+    adam_rule: UpdateRule = ADAMW
+    coefficients: Sequence[Coefficients]
+    has_cautious_decay = False
+    scales_decay_by_step_size = False
+
+    def __init__(self, config: MatrixConfig, *, is_batched: bool = True) -> None:
+        """Create the rule. With `is_batched`, all matrices of the same shape are orthogonalized together."""
+        self.config, self._is_batched = config, is_batched
+
+    @classmethod
+    def build_groups(cls, config: Any, parameters: Sequence[ParameterInfo], model: nn.Module) -> list[Group]:
+        """Group the matrices by learning-rate ratio and orientation, and leave the other parameters to Adam.
+
+        Raises:
+            ConfigError: The model has no matrices, or `optim.adam` has no entry for a parameter.
+        """
+        if not any(info.role == "matrix" for info in parameters):
+            raise ConfigError(
+                f"optim={config.name}: the model has no trainable matrix other than its embedding and head. "
+                "Set optim=adamw."
+            )
+        banks = getattr(model, "banks", {})  # name → the learning-rate ratio of each matrix
+        matrices = [info for info in parameters if info.role == "matrix" and info.name not in banks]
+        down_projections = _find_down_projections(parameters)
+        shared = {"role": "matrix", "weight_decay": require_scalar(config.weight_decay)}
+        groups = [
+            Group(
+                tuple(i for i in matrices if (i in down_projections, i.is_transposed) == (is_down, is_transposed)),
+                shared | {"lr_ratio": config.down_lr_ratio if is_down else 1.0, "is_transposed": is_transposed},
+            )
+            for is_down in (False, True)
+            for is_transposed in (False, True)
+        ]
+        for info in parameters:
+            if info.name in banks:
+                ratios = torch.tensor(banks[info.name], dtype=info.parameter.dtype, device=info.parameter.device)
+                groups.append(Group((info,), shared | {"lr_ratio": ratios.view(*info.shape[:-2], 1, 1)}))
+        return groups + cls.build_adam_groups(config, [info for info in parameters if info.role != "matrix"])
+
+    @classmethod
+    def build_adam_groups(cls, config: Any, parameters: Sequence[ParameterInfo]) -> list[Group]:
+        """Build the AdamW groups: embeddings and heads (two or more dimensions) with weight decay, norms without."""
+        decayed, others = build_decay_groups(parameters, weight_decay=config.embedding.weight_decay)
+        groups = []
+        for group, role, adam in ((decayed, "embedding", config.embedding), (others, "norm", config.norms)):
+            options = {"role": role, "lr_ratio": adam.lr_ratio, "betas": (adam.beta1, adam.beta2), "eps": adam.eps}
+            groups.append(Group(group.members, {**group.options, **options}))
+        return groups
+
+    @classmethod
+    def build(cls, config: Any, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:
+        """Build the optimizer.
+
+        `auto` batches matrices of equal shape and uses fused AdamW for the other parameters. `foreach` changes only the
+        AdamW kernel. `plain` updates one matrix at a time and uses single-tensor AdamW.
+        """
+        rule, flags = cls(config, is_batched=kernel != "plain"), AdamW.select_kernel(kernel)
+        groups = [group | (flags if rule.for_group(group) is ADAMW else {"fused": False}) for group in groups]
+        return RuleOptimizer(groups, rule, lr=require_scalar(config.lr))
+
+    def for_group(self, group: ParamGroup) -> UpdateRule:
+        return self if group["role"] == "matrix" else self.adam_rule
+
+    def init_state(self, p: Tensor, group: ParamGroup) -> State:
+        return {"step": 0} | {key: p.new_zeros(shape) for key, shape in self.state_shapes(p).items()}
+
+    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
+        """Update the matrices. Those with the same step, and the same shape up to transposition, form one stack."""
+        group_by_matrix = {p: group for group in groups for p in group["params"] if p.grad is not None}
+        buckets: dict[Any, list[Tensor]] = defaultdict(list)
+        for p in group_by_matrix:
+            shape = transpose_if_tall(p, p).shape[-2:]
+            buckets[(shape, states[p]["step"], p.device, p.dtype) if self._is_batched else p].append(p)
+        inputs = [(list_gradients(params), [states[p] for p in params]) for params in buckets.values()]
+        for params, directions in zip(buckets.values(), self._compute_buckets(inputs, ranks), strict=True):
+            for p, direction in zip(params, directions, strict=True):
+                self._update_matrix(p, direction, states[p], group_by_matrix[p])
+
+    def _compute_buckets(self, inputs: list[tuple[list[Tensor], list[State]]], ranks: Ranks) -> Iterable[list[Tensor]]:
+        """Compute the directions of each (gradients, states). A single process does so lazily, to save memory."""
+        if ranks.size == 1 or not inputs:
+            return (self.compute_directions(states[0]["step"], grads, states) for grads, states in inputs)
+        stacks = [self.compute_stack(states[0]["step"], grads, states) for grads, states in inputs]
+        orthogonalize_sharded_(stacks, self.orthogonalize, ranks)
+        return (self.finish_directions(u, grads, states) for u, (grads, states) in zip(stacks, inputs, strict=True))
+
+    def _update_matrix(self, p: Tensor, direction: Tensor, state: State, group: ParamGroup) -> None:
+        lr, lr_ratio = group["lr"], group["lr_ratio"]
+        eta, decay = lr * lr_ratio * self._shape_factor(p, group), lr * group["weight_decay"]
+        if self.scales_decay_by_step_size:
+            decay = decay * eta
+        elif isinstance(lr_ratio, Tensor):
+            decay = decay * lr_ratio.sign()
+        if self.has_cautious_decay:
+            _subtract(p, p * self.decay_mask(p, direction, state), decay)
+        else:
+            p.mul_(1 - decay)
+        _subtract(p, direction, eta)
+        state["step"] += 1
+
+    def _shape_factor(self, p: Tensor, group: ParamGroup) -> float:
+        rows, columns = (p.mT if group.get("is_transposed") else p).shape[-2:]
+        if self.config.adjust_lr == "original":
+            return math.sqrt(max(1.0, rows / columns))
+        return 0.2 * math.sqrt(max(rows, columns))
+
+    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+        """Compute the update direction of each matrix. Updates `states` in place and leaves `grads` unchanged.
+
+        Args:
+            step: Number of completed updates.
+            grads: Gradients whose shapes are equal up to transposition.
+            states: State of each matrix, with the keys of `state_shapes`.
+        """
+        return self.finish_directions(self.orthogonalize(self.compute_stack(step, grads, states)), grads, states)
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
+        """Update the momenta, and return the matrices to orthogonalize: [k, s, l] with singular values below 1."""
+        raise NotImplementedError
+
+    def orthogonalize(self, x: Tensor) -> Tensor:
+        """Orthogonalize each matrix of a stack independently: [k, s, l] → [k, s, l]."""
+        dtype = torch.bfloat16 if self.config.orthogonalize_in == "bfloat16" else x.dtype
+        return orthogonalize(x, self.coefficients, dtype=dtype)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+        """Turn the orthogonalized stack u, [k, s, l], into one direction per gradient. Updates `states` in place."""
+        return _unstack(u, grads)
+
+    def decay_mask(self, x: Tensor, direction: Tensor, state: State) -> Tensor:
+        """Select the elements that cautious weight decay applies to: those whose sign agrees with the direction."""
+        return direction * x >= 0
+
+    def decay_rate(self, group: ParamGroup) -> float | Tensor | None:
+        """Return lr · wd. It does not scale with `lr_ratio`, but a bank's frozen matrices are not decayed."""
+        if group["weight_decay"] and (self.has_cautious_decay or self.scales_decay_by_step_size):
+            return None
+        ratio = group["lr_ratio"].sign() if isinstance(group["lr_ratio"], Tensor) else 1.0
+        rate: float | Tensor = group["lr"] * ratio * group["weight_decay"]
+        return rate
+
+    def stability_threshold(self, group: ParamGroup) -> None:
+        """Leave the matrices out: an orthogonalized update has no diagonal preconditioner."""
+
+    def step_sizes(self, groups: Sequence[ParamGroup]) -> dict[Tensor, float | Tensor]:
+        groups = [group for group in groups if group["role"] == "matrix"]
+        return {p: group["lr_ratio"] * self._shape_factor(p, group) for group in groups for p in group["params"]}
+
+
+class Muon(MatrixRule):
+    """Muon: Newton-Schulz orthogonalization of v / ‖v‖, with m ← μm + (1−μ)g and Nesterov momentum v = (1−μ)g + μm.
+
+    Source: Jordan et al. 2024; torch.optim.Muon.
+    """
+
+    name = "muon"
+    state_keys = ("momentum",)
+    update_norm = "spectral"
+    config: MuonConfig
+
+    def __init__(self, config: MuonConfig, *, is_batched: bool = True) -> None:
+        super().__init__(config, is_batched=is_batched)
+        self.coefficients = (NEWTON_SCHULZ,) * config.ns_steps
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
+        x = _stack(_nesterov_momentum(grads, states, require_scalar(self.config.momentum)))
+        return x / frobenius_norm(x).clamp(min=1e-7)
+
+
+class NorMuon(MatrixRule):
+    """NorMuon: Muon with Polar Express orthogonalization, then second-moment normalization along the longer side.
+
+    The rows of a tall matrix, or the columns of a wide matrix, are normalized. Their second moments are stored under
+    the state key `lane_energy`. Weight decay is cautious: it applies only to elements whose sign agrees with the
+    direction. Source: Li et al. 2025 (arXiv 2510.05491), as implemented in the NanoGPT speedrun (modded-nanogpt).
+    """
+
+    name = "normuon"
+    state_keys = ("momentum",)
+    coefficients = POLAR_EXPRESS
+    has_cautious_decay = True
+    config: NorMuonConfig
+
+    def __init__(self, config: NorMuonConfig, *, is_batched: bool = True) -> None:
+        super().__init__(config, is_batched=is_batched)
+        self.scales_decay_by_step_size = config.decay_version == 2
+
+    @property
+    def semantics(self) -> str:
+        return f"normuon/{self.config.decay_version}"
+
+    def state_shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
+        return super().state_shapes(p) | {"lane_energy": _second_moment_shape(p, longer=True)}
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
+        nesterov = _nesterov_momentum(grads, states, compute_momentum(step, self.config))
+        return normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+        beta = require_scalar(self.config.beta2)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=-2, beta=beta), grads)
+
+
+class Anvil(MatrixRule):
+    """ANVIL: six orthogonalization steps on a blend of two momenta, followed by NorMuon's normalization.
+
+    v = (1−μ)g + μ(w · fast + (1−w) slow), where `fast` and `slow` are exponential moving averages of g with separate β,
+    μ is the momentum and w is `fast_weight`. Before `engage_step`, w = 1 and `fast` uses β = μ. Weight decay applies
+    only to elements whose sign agrees with `slow`. With `optim.version=2`, the second moments are indexed by the
+    shorter side instead of the longer side. Source: record no. 360 of the NanoGPT speedrun (modded-nanogpt).
+    """
+
+    name = "anvil"
+    state_keys = ("fast", "slow")
+    coefficients = ANVIL_COEFFICIENTS
+    has_cautious_decay = True
+    config: AnvilConfig | SpeedrunOptimConfig
+
+    def __init__(self, config: AnvilConfig | SpeedrunOptimConfig, *, is_batched: bool = True) -> None:
+        super().__init__(config, is_batched=is_batched)
+        self._version = getattr(config, "version", 3)  # optim=speedrun always uses the published rule
+        self.scales_decay_by_step_size = self._normalizes_longer_side = self._version == 3
+
+    @property
+    def semantics(self) -> str:
+        return f"anvil/{self._version}"
+
+    def state_shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
+        return super().state_shapes(p) | {"lane_energy": _second_moment_shape(p, longer=self._normalizes_longer_side)}
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
+        config, mu = self.config, compute_momentum(step, self.config)
+        is_engaged = config.engage_step is not None and step >= config.engage_step
+        fast_weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
+        fast, slow = ([state[key] for state in states] for key in ("fast", "slow"))
+        torch._foreach_lerp_(fast, list(grads), 1 - fast_beta)
+        torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
+        nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, fast_weight), mu)
+        return normalize_frobenius(_stack(nesterov), margin=ANVIL_MARGINS[config.orthogonalize_in], eps=1e-6)
+
+    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+        dim, beta = -2 if self._normalizes_longer_side else -1, require_scalar(self.config.beta2)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=beta), grads)
+
+    def decay_mask(self, x: Tensor, direction: Tensor, state: State) -> Tensor:
+        return state["slow"] * x >= 0
+
+
+class SpeedrunAnvil(Anvil):
+    """ANVIL for the matrices, and `CautiousAdam` with the settings in `optim.adam` for the other parameters."""
+
+    name = "speedrun"
+    semantics = "speedrun/1"
+    adam_rule = CautiousAdam()
+
+    @classmethod
+    def build_adam_groups(cls, config: Any, parameters: Sequence[ParameterInfo]) -> list[Group]:
+        """Build one group for each entry of `optim.adam` that is in use."""
+        table, members = config.adam, defaultdict(list)
+        for info in parameters:
+            entries = (entry for suffix, entry in ADAM_TABLE_ENTRIES.items() if info.name.endswith(suffix))
+            members[next(entries, info.name)].append(info)
+        if unknown := [name for name in members if not isinstance(getattr(table, name, None), AdamGroupConfig)]:
+            raise ConfigError(f"optim=speedrun: optim.adam has no entry for {', '.join(unknown)}. Set optim=anvil.")
+        groups = []
+        for entry, infos in members.items():
+            adam: AdamGroupConfig = getattr(table, entry)
+            options = {"role": "adam", "lr_ratio": table.lr_ratio * adam.lr_ratio, "betas": (adam.beta1, adam.beta2)}
+            groups.append(Group(tuple(infos), options | {"eps": table.eps, "weight_decay": adam.weight_decay}))
+        return groups
+
+
+MATRIX_RULES = (Muon, NorMuon, Anvil, SpeedrunAnvil)
+"""The rules that `optim.name` selects."""
+
+
+def _find_down_projections(parameters: Sequence[ParameterInfo]) -> set[ParameterInfo]:
+    """Find the MLPs' output matrices: by name in a Llama, or else those that reduce to the embedding's width."""
+    if named := {info for info in parameters if info.name.endswith(DOWN_PROJECTION_SUFFIX)}:
+        return named
+    sizes = {i: i.shape[::-1] if i.is_transposed else i.shape for i in parameters if i.role == "matrix"}
+    widths = {info.shape[-1] for info in parameters if info.role in ("embedding", "head")}
+    return {info for info, (*_, outputs, inputs) in sizes.items() if outputs in widths and inputs > outputs}
+
+
+def normalize_by_second_moment(
+    u: Tensor, states: Sequence[State], matrices: Sequence[Tensor], *, dim: int, beta: float
+) -> Tensor:
+    """Divide rows or columns by the square root of their second moment, preserving each matrix's Frobenius norm.
+
+    The second moment is an exponential moving average of the row's or column's mean square. It is stored as
+    `lane_energy`.
+
+    Args:
+        u: Orthogonalized updates, [k, s, l].
+        states: State of each matrix or bank. `lane_energy` has the parameter's orientation and is updated in place.
+        matrices: Tensors with the parameters' shapes, which determine the orientation.
+        dim: Dimension to average over: -2 gives l second moments per matrix, and -1 gives s.
+        beta: Decay rate of the moving average.
+    """
+    mean_squares = u.square().mean(dim=dim, keepdim=True)
+    second_moments = _stack([state["lane_energy"] for state in states], matrices).lerp_(mean_squares, 1 - beta)
+    for state, second_moment in zip(states, _unstack(second_moments, matrices), strict=True):
+        state["lane_energy"].copy_(second_moment)
+    scaled = u * second_moments.clamp_(min=MIN_SECOND_MOMENT).rsqrt_()
+    return scaled * (frobenius_norm(u) / frobenius_norm(scaled).clamp(min=MIN_SECOND_MOMENT))
+
+
+def _nesterov_momentum(grads: Sequence[Tensor], states: Sequence[State], momentum: float) -> Sequence[Tensor]:
+    """Update m ← μm + (1−μ)g in place, and return (1−μ)g + μm."""
+    momenta = [state["momentum"] for state in states]
+    torch._foreach_lerp_(momenta, list(grads), 1 - momentum)
+    return torch._foreach_lerp(list(grads), momenta, momentum)
+
+
+def _second_moment_shape(p: Tensor, *, longer: bool) -> tuple[int, ...]:
+    """Return the shape with one entry per index of the longer or the shorter side. Ties count rows as longer."""
+    rows, columns = p.shape[-2:]
+    return (*p.shape[:-2], rows, 1) if (rows >= columns) is longer else (*p.shape[:-2], 1, columns)
+
+
+def _stack(tensors: Sequence[Tensor], matrices: Sequence[Tensor] | None = None) -> Tensor:
+    """Stack matrices and banks into [k, s, l], transposing the tall matrices.
+
+    Args:
+        matrices: Tensors whose shapes decide what is transposed. Defaults to `tensors`.
+    """
+    transposed = [transpose_if_tall(x, matrix) for x, matrix in zip(tensors, matrices or tensors, strict=True)]
+    return torch.cat([x.reshape(-1, *x.shape[-2:]) for x in transposed])
+
+
+def _unstack(stack: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
+    """Invert `_stack`, restoring the original matrices and banks."""
+    per_parameter = stack.split([math.prod(matrix.shape[:-2]) for matrix in matrices])
+    return [
+        transpose_if_tall(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix)
+        for x, matrix in zip(per_parameter, matrices, strict=True)
+    ]
+
+
+def _subtract(p: Tensor, x: Tensor, factor: float | Tensor) -> None:
+    """Compute p ← p − factor · x in place. For a bank, `factor` may have one entry per matrix."""
+    if isinstance(factor, Tensor):
+        p.addcmul_(x, factor, value=-1)
+    else:
+        p.sub_(x, alpha=factor)

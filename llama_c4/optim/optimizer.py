@@ -1,0 +1,393 @@
+"""Update rules, the optimizer that applies them, and operations on any optimizer of a run.
+
+A built-in optimizer is a subclass of `UpdateRule`, which states its formula, state, weight decay and stability
+threshold. `RuleOptimizer` applies the rule. The exception is `optim=adamw`, which is a plain `torch.optim.AdamW`; the
+rule `AdamW` describes it. The other rules are in `elementwise` and `muon`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Literal
+
+import torch
+from torch import Tensor, nn
+from torch.optim.adamw import adamw
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.workers import require_scalar
+from llama_c4.optim.param_groups import Group, ParameterInfo, build_decay_groups
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
+
+ParamGroup = dict[str, Any]
+"""A parameter group in the format of `torch.optim`: `params` and the hyperparameters."""
+State = dict[str, Any]
+"""The optimizer state of one parameter: `step` (the number of completed updates) and the rule's tensors."""
+Moments = dict[str, list[Tensor]]
+"""The state tensors of several parameters, by state key."""
+
+LR_FACTOR = "schedule_factor"
+"""Group option: the group's peak learning rate divided by the run's. Groups without it have the factor 1."""
+RULE_KEYS = ("semantics", "window")
+"""Group options that a saved state must match: the update rule's name and version, and AccumAdamW's window length."""
+
+
+class UpdateRule:
+    """An optimization algorithm. An element-wise rule needs only `name`, `state_keys` and `update`.
+
+    Parameters without a gradient are skipped, and their `step` does not advance.
+
+    Attributes:
+        name: The value of `optim.name`.
+        state_keys: The tensors in each parameter's state. They start at 0.
+        is_elementwise: True if each element's update depends only on that element. Packed workers then update adjacent
+            parameters as one flat tensor.
+        is_preconditioned: True if the rule divides by a second moment; see `inverse_preconditioner`.
+        update_norm: The norm in which the update without momentum is steepest descent, unless it is Euclidean or
+            there is no such norm.
+    """
+
+    name: ClassVar[str]
+    state_keys: ClassVar[tuple[str, ...]] = ()
+    is_elementwise: ClassVar[bool] = True
+    is_preconditioned: ClassVar[bool] = False
+    update_norm: ClassVar[Literal["max", "spectral"] | None] = None
+
+    @property
+    def stored_name(self) -> str:
+        """The optimizer's name in checkpoints."""
+        return type(self).__name__
+
+    @property
+    def semantics(self) -> str:
+        """The name and version of the formula. A state that was saved with another value cannot be loaded."""
+        return f"{self.name}/1"
+
+    @classmethod
+    def build_groups(cls, config: Any, parameters: Sequence[ParameterInfo], model: nn.Module) -> list[Group]:
+        """Assign the parameters to the default groups, which `optim.groups` may split further."""
+        return build_decay_groups(parameters, weight_decay=require_scalar(config.weight_decay))
+
+    @classmethod
+    def build(cls, config: Any, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:
+        """Build the optimizer. The config's settings become group options, with `beta1` and `beta2` as `betas`.
+
+        The kernel `auto` uses foreach on CUDA to save launches, and a loop on CPU to avoid temporaries.
+        """
+        settings = {key: value for key, value in vars(config).items() if key not in ("name", "groups", "grad_clip")}
+        options = {key: require_scalar(value) for key, value in settings.items()}
+        if "beta1" in options and "beta2" in options:
+            options["betas"] = (options.pop("beta1"), options.pop("beta2"))
+        return RuleOptimizer(groups, cls(), **options, foreach=kernel == "foreach" or (kernel == "auto" and is_on_cuda))
+
+    def for_group(self, group: ParamGroup) -> UpdateRule:
+        """Return the rule that updates a group. A Muon-style rule leaves all but the matrices to Adam."""
+        return self
+
+    def state_shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
+        """Return the shape of each state tensor of a parameter, by key."""
+        return dict.fromkeys(self.state_keys, tuple(p.shape))
+
+    def init_step(self, p: Tensor, group: ParamGroup) -> int | Tensor:
+        """Create a parameter's step count."""
+        return 0
+
+    def init_state(self, p: Tensor, group: ParamGroup) -> State:
+        """Create a parameter's state before its first update."""
+        return {"step": self.init_step(p, group)} | {key: torch.zeros_like(p) for key in self.state_keys}
+
+    def find_state_error(self, state: State, group: ParamGroup) -> str | None:
+        """Return the reason why a loaded state of the right shapes cannot result from this rule, or None."""
+        return None
+
+    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
+        """Update the groups' parameters that have a gradient. State tensors must be changed in place.
+
+        With the group option `foreach`, `update` gets all parameters of the same device, dtype and step together, which
+        launches fewer kernels but needs more temporary memory. Otherwise it gets one parameter at a time.
+
+        Args:
+            ranks: The ranks that take this step with the same gradients, and may share its work.
+        """
+        for group in groups:
+            buckets: dict[Any, list[Tensor]] = defaultdict(list)
+            for p in group["params"]:
+                if p.grad is not None:
+                    buckets[(p.device, p.dtype, states[p]["step"]) if group["foreach"] else p].append(p)
+            for params in buckets.values():
+                moments = {key: [states[p][key] for p in params] for key in self.state_keys}
+                self.update(params, list_gradients(params), moments, group, states[params[0]]["step"])
+                for p in params:
+                    states[p]["step"] += 1
+
+    def update(self, params: list[Tensor], grads: list[Tensor], moments: Moments, group: ParamGroup, step: int) -> None:
+        """Apply the formula to the parameters and their moments, in place. `step` counts the completed updates."""
+        raise NotImplementedError
+
+    def decay_rate(self, group: ParamGroup) -> float | Tensor | None:
+        """Return the fraction r of the weight decay x ← (1 − r) x − …, or None if it differs between elements."""
+        rate: float = get_lr(group) * group["weight_decay"]
+        return rate
+
+    def stability_threshold(self, group: ParamGroup) -> float | None:
+        """Return the largest lr · curvature / preconditioner at which the rule converges on a quadratic.
+
+        None leaves the group out of the analysis in `stability_threshold`.
+
+        Raises:
+            ValueError: The threshold is unknown.
+        """
+        raise ValueError(f"no edge of stability is known for optim={self.name}")
+
+    def inverse_preconditioner(self, p: Tensor, state: State, group: ParamGroup) -> Tensor:
+        """Compute the element-wise factor by which the rule multiplies the gradient or momentum."""
+        return torch.ones_like(p)
+
+    def step_sizes(self, groups: Sequence[ParamGroup]) -> dict[Tensor, float | Tensor]:
+        """Return the spectral norm of each orthogonalized parameter's update at lr = 1; per matrix for a bank."""
+        return {}
+
+
+class AdamW(UpdateRule):
+    """torch's AdamW (Loshchilov and Hutter 2019). For the gradient g and the one-based update t:
+
+        m ← β1 m + (1 − β1) g;   v ← β2 v + (1 − β2) g²
+        x ← (1 − lr·wd) x − lr · m / P,   with the preconditioner P = (1 − β1^t) (sqrt(v / (1 − β2^t)) + eps)
+
+    Its stability threshold is 2 (1 + β1) / (1 − β1).
+    """
+
+    name = "adamw"
+    state_keys = ("exp_avg", "exp_avg_sq")
+    is_preconditioned = True
+
+    @classmethod
+    def build(cls, config: Any, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:
+        """Build torch's class. `auto` selects the fused kernel, which makes one pass over memory on CPU and CUDA."""
+        betas, eps = (require_scalar(config.beta1), require_scalar(config.beta2)), require_scalar(config.eps)
+        flags: dict[str, Any] = cls.select_kernel(kernel)
+        return torch.optim.AdamW(groups, lr=require_scalar(config.lr), betas=betas, eps=eps, **flags)
+
+    @staticmethod
+    def select_kernel(kernel: str) -> dict[str, bool]:
+        """Return the group options that select a kernel."""
+        return {"fused": kernel in ("auto", "fused"), "foreach": kernel == "foreach"}
+
+    def init_step(self, p: Tensor, group: ParamGroup) -> Tensor:
+        """Create the step count as torch does. The fused kernel needs it on the parameter's device."""
+        return torch.zeros((), dtype=torch.float32, device=p.device if group["fused"] else "cpu")
+
+    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
+        """Update the groups that a Muon-style rule leaves to AdamW."""
+        for group in groups:
+            params = [p for p in group["params"] if p.grad is not None]
+            exp_avgs, exp_avg_sqs, steps = ([states[p][key] for p in params] for key in (*self.state_keys, "step"))
+            adamw(
+                *(params, list_gradients(params), exp_avgs, exp_avg_sqs, [], steps),
+                **{key: group[key] for key in ("foreach", "fused", "weight_decay", "eps")},
+                beta1=group["betas"][0],
+                beta2=group["betas"][1],
+                lr=get_lr(group),
+                amsgrad=False,
+                maximize=False,
+            )
+
+    def stability_threshold(self, group: ParamGroup) -> float:
+        beta1: float = group["betas"][0]
+        return 2 * (1 + beta1) / (1 - beta1)
+
+    def inverse_preconditioner(self, p: Tensor, state: State, group: ParamGroup) -> Tensor:
+        """Compute 1 / P, with 0 where v is 0, and NaN until two updates are complete.
+
+        Before that, v is missing or is the square of a single gradient, whose smallest elements would make any
+        curvature look huge.
+        """
+        if (t := float(state.get("step", 0))) < 2:
+            return torch.full_like(p, math.nan)
+        (beta1, beta2), v = group["betas"], state["exp_avg_sq"]
+        denominator: Tensor = (v / (1 - beta2**t)).sqrt_().add_(group["eps"])
+        return denominator.mul_(1 - beta1**t).reciprocal_().masked_fill_(v == 0, 0)
+
+
+ADAMW = AdamW()
+
+
+class RuleOptimizer(torch.optim.Optimizer):
+    """Applies an update rule.
+
+    Attributes:
+        rule: The main rule; see `UpdateRule.for_group`.
+    """
+
+    def __init__(self, params: Iterable[Any], rule: UpdateRule, **options: Any) -> None:
+        """Create the optimizer for parameters or parameter groups. `options` are the groups' defaults."""
+        super().__init__(params, options | {"semantics": rule.semantics})
+        self.rule = rule
+
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"rule": self.rule}
+
+    @torch.no_grad()
+    def step(self, closure: None = None, ranks: Ranks = SINGLE_PROCESS) -> None:  # type: ignore[override]
+        """Apply one update to every parameter that has a gradient. For `ranks`, see `step_optimizer`."""
+        groups_by_rule = defaultdict(list)
+        for group in self.param_groups:
+            rule = self.rule.for_group(group)
+            groups_by_rule[rule].append(group)
+            for p in group["params"]:
+                if p.grad is not None and not self.state[p]:
+                    self.state[p] = rule.init_state(p, group)
+        for rule, groups in groups_by_rule.items():
+            rule.step(groups, self.state, ranks)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Validate and load a saved state.
+
+        Raises:
+            CheckpointError: The rule, parameters or shapes differ, or a value is invalid. Nothing is changed.
+        """
+        saved_sizes = [len(group["params"]) for group in state_dict["param_groups"]]
+        if saved_sizes != (sizes := [len(group["params"]) for group in self.param_groups]):
+            raise CheckpointError(f"the saved optimizer has groups of {saved_sizes} parameters, expected {sizes}")
+        parameters: dict[int, tuple[Tensor, ParamGroup]] = {}
+        for saved_group, group in zip(state_dict["param_groups"], self.param_groups, strict=True):
+            for key in RULE_KEYS:
+                saved, expected = saved_group.get(key), group.get(key)
+                if type(saved) is not type(expected) or saved != expected:
+                    raise CheckpointError(f"the saved optimizer has {key}={saved!r}, expected {expected!r}")
+            parameters |= {index: (p, group) for index, p in zip(saved_group["params"], group["params"], strict=True)}
+        if unknown := set(state_dict["state"]) - set(parameters):
+            raise CheckpointError(f"the saved optimizer has state for unknown parameters {sorted(unknown)}")
+        for index, state in state_dict["state"].items():
+            if error := self._find_state_error(state, *parameters[index]):
+                raise CheckpointError(f"optimizer state of parameter {index}: {error}")
+        super().load_state_dict(state_dict)
+
+    def _find_state_error(self, state: State, p: Tensor, group: ParamGroup) -> str | None:
+        rule = self.rule.for_group(group)
+        shapes = rule.state_shapes(p)
+        if set(state) != {"step", *shapes}:
+            return f"has keys {sorted(state)}, expected {sorted({'step', *shapes})}"
+        if (step := float(state["step"])) < 0 or step != int(step):
+            return f"step={state['step']!r} is not a non-negative integer"
+        for key, shape in shapes.items():
+            value = state[key]
+            if not isinstance(value, Tensor) or tuple(value.shape) != shape or not value.dtype.is_floating_point:
+                return f"{key} must be a floating-point tensor of shape {shape}"
+            if not torch.isfinite(value).all():
+                return f"{key} is not finite"
+        return rule.find_state_error(state, group)
+
+
+class CombinedOptimizer(torch.optim.Optimizer):
+    """Several optimizers for disjoint parameters, stepped in order. Checkpoints store the name of this class.
+
+    Attributes:
+        members: The main optimizer, followed by those of the parameter groups.
+    """
+
+    def __init__(self, members: Sequence[torch.optim.Optimizer]) -> None:
+        # The base constructor would assign `param_groups` and `state`, which the members replace when they are loaded.
+        self.members = list(members)
+        self.__setstate__({"defaults": {}})
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        """The groups of all members."""
+        return [group for member in self.members for group in member.param_groups]
+
+    @property
+    def state(self) -> defaultdict[Tensor, Any]:  # type: ignore[override]
+        """The per-parameter state of all members."""
+        return defaultdict(dict, {p: state for member in self.members for p, state in member.state.items()})
+
+    def step(self, closure: None = None, ranks: Ranks = SINGLE_PROCESS) -> None:  # type: ignore[override]
+        """Apply one update with each member."""
+        for member in self.members:
+            step_optimizer(member, ranks)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients of all members."""
+        for member in self.members:
+            member.zero_grad(set_to_none=set_to_none)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the members' state dicts."""
+        return {"members": [member.state_dict() for member in self.members]}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the members' state dicts."""
+        for member, state in zip(self.members, state_dict["members"], strict=True):
+            member.load_state_dict(state)
+
+
+def list_members(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """List the members of a combined optimizer, or else only the optimizer itself."""
+    return optimizer.members if isinstance(optimizer, CombinedOptimizer) else [optimizer]
+
+
+def get_rule(optimizer: torch.optim.Optimizer) -> UpdateRule | None:
+    """Return the rule of a built-in optimizer. None for any other optimizer, including a subclass of torch's AdamW."""
+    if isinstance(optimizer, RuleOptimizer):
+        return optimizer.rule
+    return ADAMW if type(optimizer) is torch.optim.AdamW else None
+
+
+def step_optimizer(optimizer: torch.optim.Optimizer, ranks: Ranks) -> None:
+    """Apply one update. A Muon-style rule splits its orthogonalization across the ranks.
+
+    With several ranks this is a collective: all of them must call it with the same gradients.
+    """
+    if ranks.size > 1 and isinstance(optimizer, RuleOptimizer | CombinedOptimizer):
+        optimizer.step(ranks=ranks)
+    else:
+        optimizer.step()
+
+
+def set_lr(optimizer: torch.optim.Optimizer, lr: float | Tensor) -> None:
+    """Set each group's learning rate to the run's learning rate `lr`, times the group's factor.
+
+    Normally `lr` is a Python float. The optimizer step is not compiled, so changing the value causes no recompilation.
+    For a step that is captured in a CUDA graph, `lr` must be a float32 scalar tensor on the device.
+    """
+    for group in optimizer.param_groups:
+        factor = group.get(LR_FACTOR, 1.0)
+        group["lr"] = lr if factor == 1 else lr * factor
+
+
+def has_single_lr(optimizer: torch.optim.Optimizer) -> bool:
+    """Check that one optimizer updates all parameters, and that all its groups get the run's learning rate."""
+    is_combined = isinstance(optimizer, CombinedOptimizer)
+    return not is_combined and all(group.get(LR_FACTOR, 1.0) == 1 for group in optimizer.param_groups)
+
+
+def get_lr(group: ParamGroup) -> float:
+    """Return the learning rate that a group is updated with. The groups of a Muon-style rule have an `lr_ratio`."""
+    lr: float = group["lr"] * group.get("lr_ratio", 1.0)
+    return lr
+
+
+def list_gradients(params: Iterable[Tensor]) -> list[Tensor]:
+    """List the gradients of the parameters that have one."""
+    return [p.grad for p in params if p.grad is not None]
+
+
+def compute_decay_rates(
+    optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]
+) -> Sequence[float | Tensor] | None:
+    """Return the fraction r by which the last step decayed each parameter, x ← (1 - r) x - …
+
+    Returns:
+        One rate per parameter; for a bank, one per matrix, [..., 1, 1]. None if weight decay is masked element-wise
+        (NorMuon, ANVIL, `optim=speedrun`) or is applied by a custom optimizer.
+    """
+    if (rule := get_rule(optimizer)) is None:
+        return None if any(group.get("weight_decay") for group in optimizer.param_groups) else [0.0] * len(parameters)
+    rates: dict[int, float | Tensor] = {}
+    for group in optimizer.param_groups:
+        if (rate := rule.for_group(group).decay_rate(group)) is None:
+            return None
+        rates |= dict.fromkeys(map(id, group["params"]), rate)
+    return [rates.get(id(p), 0.0) if optimizer.state.get(p) else 0.0 for p in parameters]
