@@ -16,7 +16,7 @@ from llama_c4.commands.command import (
     check_keys,
     resolve_checkpoint,
 )
-from llama_c4.config.architecture import get_document_token, require_llama
+from llama_c4.config.architecture import require_llama
 from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.log import get_logger
@@ -101,8 +101,9 @@ def _export_weights(args: Namespace) -> int:
     path = resolve_checkpoint(resolve_weights_path(args.path, rebuild=update), worker)
     with fast_torch_import():
         from llama_c4.config.compose import parse_config, to_yaml
-        from llama_c4.config.schema import LlamaConfig, MarkovConfig
+        from llama_c4.config.schema import MarkovConfig
         from llama_c4.config.workers import check_model_selection
+        from llama_c4.model.family import get_family
         from llama_c4.run.loading.inference import read_model
         from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record, serialize_tokenizer
         from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions, has_only_weights
@@ -132,7 +133,7 @@ def _export_weights(args: Namespace) -> int:
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     weights = checkpoint.select(worker)
-    file_format = args.form or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
+    file_format = args.form or get_family(config.model).export_format
     if isinstance(checkpoint, PretrainedWeights) and checkpoint.is_foreign:
         if file_format == "safetensors":
             raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
@@ -182,7 +183,7 @@ def _export_weights(args: Namespace) -> int:
             f"updates; relative error at most {rebuilt.relative_error:.1e} of the weight norm"
             + (excluded if rebuilt.untracked else "")
         )
-    if file_format == "transformers" and get_document_token(config.model) is not None:
+    if file_format == "transformers" and config.model.document_token is not None:
         logger.info(
             "The model was trained with document masking, which transformers does not apply. "
             "Pass it one document at a time."

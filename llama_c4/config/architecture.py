@@ -1,21 +1,14 @@
-"""Access model settings that differ between the architectures. Does not import torch."""
+"""Derive and check the settings of a Llama. Does not import torch."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.schema import LlamaConfig, ModelConfig
 
 INIT_FIELDS = ("init_std", "scale_residual_init", "embedding_init_std", "head_init_std")
 """The settings of a Llama that affect only its initial weights."""
-
-
-def get_document_token(model: ModelConfig) -> int | None:
-    """Return the id of the token that separates documents for attention masking, or None without document masking."""
-    if isinstance(model, CustomModelConfig):
-        return None
-    return model.document_begin if isinstance(model, SpeedrunConfig) else model.document_end
 
 
 def get_head_size(model: LlamaConfig) -> int:

@@ -22,7 +22,6 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import (
     CustomModelConfig,
     CustomOptimConfig,
-    LlamaConfig,
     ModelConfig,
     RunConfig,
     TopologyConfig,
@@ -143,12 +142,4 @@ def _format_model_size(model: ModelConfig) -> str:
         return model.class_path.split(".")[-1].lower()
     shape = tuple(getattr(model, field) for field in SHAPE_FIELDS)
     size = get_model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")
-    if not isinstance(model, LlamaConfig):
-        return size
-    options = {
-        f"kv{model.num_kv_heads}": model.num_kv_heads,
-        f"hd{model.head_dim}": model.head_dim,
-        "untied": not model.tie_embeddings,
-        "qknorm": model.qk_norm,
-    }
-    return "-".join([size, *(tag for tag, is_set in options.items() if is_set)])
+    return "-".join([size, *model.option_tags])

@@ -175,6 +175,29 @@ class LlamaConfig:
     """Standard deviation of the initial output head, which needs tie_embeddings=false. 0 starts with uniform
     predictions. null uses init_std."""
 
+    document_begin = None
+
+    @property
+    def document_token(self) -> int | None:
+        """The id of the token that separates documents in the attention mask, or None without document masking."""
+        return self.document_end
+
+    @property
+    def max_sequence_length(self) -> int | None:
+        """The longest sequence that the model can process, or None if it has no known limit."""
+        return self.context_length
+
+    @property
+    def option_tags(self) -> list[str]:
+        """Abbreviations of the options that change the size of the model, for the run's name."""
+        options = {
+            f"kv{self.num_kv_heads}": self.num_kv_heads,
+            f"hd{self.head_dim}": self.head_dim,
+            "untied": not self.tie_embeddings,
+            "qknorm": self.qk_norm,
+        }
+        return [tag for tag, is_set in options.items() if is_set]
+
 
 @frozen
 class WindowConfig:
@@ -220,6 +243,13 @@ class SpeedrunConfig:
     limit.
     """
 
+    document_end = max_sequence_length = None
+    option_tags = ()
+
+    @property
+    def document_token(self) -> int:
+        return self.document_begin
+
 
 @frozen
 class CustomModelConfig(CustomClass):
@@ -235,6 +265,8 @@ class CustomModelConfig(CustomClass):
     """Number of unique parameters. It is counted when the config is composed, and cannot be set."""
     num_embedding_parameters: int | None = observation(ge=0, default=None)
     """Number of parameters in nn.Embedding modules. It is counted when the config is composed, and cannot be set."""
+
+    document_begin = document_end = document_token = segment_cap = max_sequence_length = None
 
 
 ModelConfig = Annotated[LlamaConfig | SpeedrunConfig | CustomModelConfig, Field(discriminator="name")]

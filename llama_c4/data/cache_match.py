@@ -15,7 +15,6 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.architecture import get_document_token
 from llama_c4.config.composition.cache_defaults import SOURCE_PATHS_FILE
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CacheMismatchError, DataError
@@ -26,7 +25,6 @@ from llama_c4.config.schema import (
     EvaluationConfig,
     FilesConfig,
     HubConfig,
-    LlamaConfig,
     MarkovConfig,
     ModelConfig,
     TextConfig,
@@ -99,14 +97,14 @@ def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
     Raises:
         DataError: The tokens differ, or the cache has no document separator token.
     """
-    token = get_document_token(model)
+    token = model.document_token
     if token is None or token == cache.eos_id:
         return
-    key = "model.document_end" if isinstance(model, LlamaConfig) else "model.document_begin"
+    key = "model.document_end" if model.document_begin is None else "model.document_begin"
     problem, hint = f"separates documents with token {cache.eos_id}", f"Set {key}={cache.eos_id}"
     if cache.eos_id is None:
         problem = "has no document separator token"
-        hint = f"Set {key}=null" if isinstance(model, LlamaConfig) else "Use a text corpus"
+        hint = f"Set {key}=null" if model.document_begin is None else "Use a text corpus"
     raise DataError(f"{key}={token}, but data.cache_dir={cache.path} {problem}. {hint}.")
 
 

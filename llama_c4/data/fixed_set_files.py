@@ -24,9 +24,8 @@ from typing import Any, final
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from llama_c4.config.architecture import get_document_token
 from llama_c4.config.errors import DataError, TrainingError
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.schema import ModelConfig
 from llama_c4.data.cache import TokenCache, compute_manifest_identity
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
 
@@ -60,9 +59,9 @@ class FixedSetSpec:
         return cls(
             num_rows=fixed_tokens // model.context_length,
             context_length=model.context_length,
-            document_end=model.document_end if isinstance(model, LlamaConfig) else None,
-            segment_cap=None if isinstance(model, CustomModelConfig) else model.segment_cap,
-            document_begin=model.document_begin if isinstance(model, SpeedrunConfig) else None,
+            document_end=model.document_end,
+            segment_cap=model.segment_cap,
+            document_begin=model.document_begin,
         )
 
 
@@ -193,7 +192,7 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
     """
     if (folder / TOKENS_FILE).exists() and (checksum := _read_published_checksum(folder)) is not None:
         _verify_tokens(folder, checksum)
-    if get_document_token(model) is None or not (folder / SEGMENT_ENDS_FILE).exists():
+    if model.document_token is None or not (folder / SEGMENT_ENDS_FILE).exists():
         return
     try:
         tokens, ends = _load_arrays(folder)
@@ -209,7 +208,7 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
             if not np.array_equal(ends[row][ends[row] < length], expected_ends[:-1]):
                 raise DataError(
                     f"{folder / SEGMENT_ENDS_FILE}: the segments of row {row} do not match model.name={model.name} "
-                    f"with model.segment_cap={spec.segment_cap} and document token {get_document_token(model)}. "
+                    f"with model.segment_cap={spec.segment_cap} and document token {model.document_token}. "
                     "Use the model that the set was built for, or delete this file."
                 )
 

@@ -130,6 +130,11 @@ def unwrap_model(model: nn.Module) -> nn.Module:
     return model.module if isinstance(model, CustomModel) else model
 
 
+def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """Cast to float32 or float64 in place. Unlike `to(dtype)`, this leaves complex buffers, as of RoPE, complex."""
+    return module.double() if dtype == torch.float64 else module.float()
+
+
 def build_custom_model(
     config: CustomModelConfig, *, seed: int, device: torch.device, dtype: torch.dtype
 ) -> CustomModel:
@@ -144,9 +149,7 @@ def build_custom_model(
     with translate_user_errors(target.subject, "the constructor"):
         with fork_global_generators(seed, "custom model", device=device):
             module: nn.Module = target()
-        module.to(device)
-        # Unlike `to(dtype)`, these methods leave complex buffers, such as rotary tables, complex.
-        (module.double if dtype == torch.float64 else module.float)()
+        cast_module(module.to(device), dtype)
         for parameter in module.parameters():  # gradients get their parameter's layout, and clipping flattens them
             parameter.data = parameter.data.contiguous()
         return CustomModel(module, config, seed=seed).train()

@@ -17,7 +17,7 @@ from torch.nn.attention import sdpa_kernel
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block, get_blocks
-from llama_c4.model.language_model import LanguageModel, LinearHeadModel
+from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama
 from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN, build_layer_masks
 from llama_c4.model.sampling import Sampling
@@ -32,11 +32,11 @@ class CachedDecoder:
         capacity: The most tokens that will be fed, which sizes the cache. None uses the context length.
     """
 
-    def __init__(self, model: Llama, capacity: int | None = None) -> None:
-        self._model = model
-        self._caches = [KVCache(capacity or model.config.context_length) for _ in model.layers]
+    def __init__(self, model: LanguageModel, capacity: int | None = None) -> None:
+        self._model = cast("Llama", model)  # no other model has a fast path
+        self._caches = [KVCache(capacity or model.config.context_length) for _ in self._model.layers]
         self._tokens: Tensor | None = None
-        self._backend = cast("FusedLlama", model.fast_path).get_backend(model.device)
+        self._backend = cast("FusedLlama", self._model.fast_path).get_backend(model.device)
 
     @property
     def num_tokens(self) -> int:
@@ -79,18 +79,12 @@ class UncachedDecoder:
     def feed(self, tokens: Tensor) -> Tensor:
         """Append tokens [k] and return the next-token logits [V]."""
         self._tokens = torch.cat((self._tokens, tokens))
-        model, batch = self._model, self._tokens.unsqueeze(0)
-        if isinstance(model, LinearHeadModel) and model.can_fuse_head():
-            return model.logits(model.hidden(batch)[0, -1])
-        return model(batch)[0, -1, : model.config.vocab_size]  # a custom model may pad its vocabulary
-
-
-def _can_cache(model: LanguageModel) -> bool:
-    return isinstance(model, Llama) and model.can_use_fast_path()
+        states, project = self._model.forward_to_head(self._tokens.unsqueeze(0), fast=False)
+        return project(states[0, -1])[: self._model.config.vocab_size]  # a custom model may pad its vocabulary
 
 
 def _build_decoder(model: LanguageModel, capacity: int) -> CachedDecoder | UncachedDecoder:
-    return CachedDecoder(cast("Llama", model), capacity) if _can_cache(model) else UncachedDecoder(model)
+    return CachedDecoder(model, capacity) if model.can_use_fast_path() else UncachedDecoder(model)
 
 
 def generate_tokens(
@@ -115,7 +109,7 @@ def generate_tokens(
     for _ in range(sampling.tokens):
         if decoder.num_tokens + len(pending) > context_length:
             pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model, capacity)
-        elif isinstance(decoder, CachedDecoder) and not _can_cache(model):  # the caller changed the model meanwhile
+        elif isinstance(decoder, CachedDecoder) and not model.can_use_fast_path():  # the caller changed the model
             pending, decoder = sequence[-(decoder.num_tokens + len(pending)) :], UncachedDecoder(model)
         # These contexts must not enclose `yield`, or they would affect the caller.
         with torch.no_grad(), runtime.autocast(), sdpa_kernel(BACKENDS_WITHOUT_CUDNN):

@@ -98,6 +98,18 @@ class LanguageModel(nn.Module, ABC):
         """
         return cross_entropy_from_logits(self(tokens), targets).masked_fill(targets == IGNORE_INDEX, torch.nan)
 
+    def can_use_fast_path(self) -> bool:
+        """Check whether losses and generation currently use a fast path instead of the model's modules."""
+        return False
+
+    def forward_to_head(self, tokens: Tensor, *, fast: bool) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
+        """Return states [B, T, …] and the map from states to logits, so that callers can skip positions in the head.
+
+        Args:
+            fast: The result of `can_use_fast_path`, or False to call the model's modules.
+        """
+        return self(tokens), lambda logits: logits
+
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
         # Module.to, .half, .cuda etc. all call _apply, which would detach the parameters from the arena.
         if self.is_in_arena:
@@ -162,7 +174,6 @@ class LinearHeadModel(LanguageModel):
         )
 
     def can_use_fast_path(self) -> bool:
-        """Check whether losses and generation currently use the fast path instead of the model's modules."""
         return self.fast_path is not None and self.can_fuse_head() and self.fast_path.supports(self)
 
     def select_hidden(self, *, fast: bool) -> Callable[[Tensor], Tensor]:
@@ -217,6 +228,11 @@ class LinearHeadModel(LanguageModel):
             return super().loss_sum(tokens, targets)
         hidden = self.hidden_by_subsequence(tokens, self.select_hidden(fast=self.can_use_fast_path()))
         return self.loss_from_hidden(hidden, targets)
+
+    def forward_to_head(self, tokens: Tensor, *, fast: bool) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
+        if not self.can_fuse_head():
+            return super().forward_to_head(tokens, fast=fast)
+        return self.hidden_by_subsequence(tokens, self.select_hidden(fast=fast)), self.logits
 
     def loss_from_hidden(self, hidden: Tensor, targets: Tensor, *, kernels: ChunkKernels = EAGER_KERNELS) -> Tensor:
         """Compute `loss_sum` from the final hidden states, [..., T, C]."""

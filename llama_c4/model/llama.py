@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.architecture import check_attention_settings, get_head_size, get_num_kv_heads
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
-from llama_c4.model.language_model import LinearHeadModel
+from llama_c4.model.language_model import FastPath, LinearHeadModel
 from llama_c4.model.ops.attention import (
     CausalAttention,
     Mask,
@@ -180,6 +180,8 @@ class Llama(LinearHeadModel):
         dtype: Parameter dtype, float32 or float64.
         products: The dtype of matmuls under autocast. Defaults to `dtype`. If `attention` names a specific kernel,
             that kernel is tested with this dtype, and is used only for inputs of this dtype.
+        recompute: Enables activation checkpointing.
+        fast_path: A faster implementation of `hidden`, for losses and generation.
         initialize: False leaves the parameters uninitialized, for a caller that loads a checkpoint next.
 
     Raises:
@@ -197,11 +199,14 @@ class Llama(LinearHeadModel):
         device: torch.device | str | None = None,
         dtype: torch.dtype = torch.float32,
         products: torch.dtype | None = None,
+        recompute: bool = False,
+        fast_path: FastPath | None = None,
         initialize: bool = True,
     ) -> None:
         super().__init__()
         _check_config(config, dtype)
         self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
+        self.recompute, self.fast_path = recompute, fast_path
         device, head_size = torch.device(device or torch.get_default_device()), get_head_size(config)
         attend = build_attention(
             attention, device=device, dtype=products or dtype, head_size=head_size, masked=not is_plain_causal(config)
@@ -297,6 +302,7 @@ def build_model(
     attention: str = "auto",
     loss: LossImpl = "chunked",
     products: torch.dtype | None = None,
+    recompute: bool = False,
     num_workers: int | None = None,
     initialize: bool = True,
 ) -> Llama:
@@ -324,9 +330,10 @@ def build_model(
         device=device,
         dtype=dtype,
         products=products,
+        recompute=recompute,
+        fast_path=FusedLlama.for_attention(attention),
         initialize=initialize,
     )
-    model.fast_path = FusedLlama.for_attention(attention)
     if num_workers is not None:
         add_worker_axis(model, seeds)
     return model

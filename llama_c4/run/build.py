@@ -21,11 +21,9 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
-    CustomModelConfig,
     EvaluationConfig,
     PackedConfig,
     RunConfig,
-    SpeedrunConfig,
     TopologyConfig,
 )
 from llama_c4.config.validation.rules import list_cuda_graph_obstacles
@@ -41,10 +39,9 @@ from llama_c4.data.cache_match import check_cache, compare_cache
 from llama_c4.data.loading.loader import SequenceStream, build_stream
 from llama_c4.data.loading.sharding import RankStream, SeparateStreams, SharedStream, SplitStream
 from llama_c4.model.arena import Arena
-from llama_c4.model.custom import build_custom_model
+from llama_c4.model.family import get_family
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.speedrun.model import build_speedrun
 from llama_c4.optim.lr_schedule import WorkerLrs, build_lr_function, build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.estimate import describe_workload, is_batch_whole_set, resolve_loss_backend
@@ -238,14 +235,7 @@ def build_run_model(config: RunConfig, runtime: Runtime, *, initialize: bool = T
         ConfigError: The attention backend is not available, or a custom model cannot be constructed.
     """
     seed = broadcast_to_workers(config.runtime.seed, 1)[0]
-    if isinstance(config.model, CustomModelConfig):
-        return build_custom_model(config.model, seed=seed, device=runtime.device, dtype=runtime.param_dtype)
-    if isinstance(config.model, SpeedrunConfig):
-        model: LanguageModel = build_speedrun(config.model, seed=seed, **_resolve_model_options(config, runtime))
-    else:
-        model = build_model(config.model, seed=seed, initialize=initialize, **_resolve_model_options(config, runtime))
-    model.recompute = config.runtime.recompute
-    return model
+    return get_family(config.model).build(seed=seed, initialize=initialize, **_resolve_model_options(config, runtime))
 
 
 def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | None, first_worker: int = 0) -> Llama:
@@ -261,9 +251,7 @@ def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | No
     if workers is not None and isinstance(seed, tuple):
         seed = seed[first_worker : first_worker + workers]
     model_config = require_llama(config.model, "a packed topology")
-    model = build_model(model_config, seed=seed, num_workers=workers, **_resolve_model_options(config, runtime))
-    model.recompute = config.runtime.recompute
-    return model
+    return build_model(model_config, seed=seed, num_workers=workers, **_resolve_model_options(config, runtime))
 
 
 def _resolve_model_options(config: RunConfig, runtime: Runtime) -> dict[str, Any]:
@@ -277,6 +265,7 @@ def _resolve_model_options(config: RunConfig, runtime: Runtime) -> dict[str, Any
         "attention": attention,
         "loss": resolve_loss_backend(config, runtime.device.type),
         "products": torch.bfloat16 if runtime.precision == "bfloat16" else None,  # the matmul dtype
+        "recompute": config.runtime.recompute,
     }
 
 

@@ -14,12 +14,13 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, CustomScheduleConfig, RunConfig
+from llama_c4.config.schema import CustomOptimConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.validation.rules import check_cuda_graph, check_data_parallel, list_measured_dynamics
 from llama_c4.config.world import read_rank_info
 from llama_c4.data.cache_match import check_evaluation_splits
+from llama_c4.model.family import get_family
 from llama_c4.run.data_checks import RunInputs, open_run_inputs
-from llama_c4.run.disk_space import check_disk_space, count_parameter_elements
+from llama_c4.run.disk_space import check_disk_space
 from llama_c4.run.estimate import build_run_plan, describe_workload
 from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.loggers import check_loggers
@@ -60,8 +61,8 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
 
 
 def _check_parameter_names(config: RunConfig) -> None:
-    names = list(count_parameter_elements(config.model))
-    if isinstance(config.model, CustomModelConfig):
+    names = list(get_family(config.model).parameter_shapes)
+    if not names:
         from llama_c4.run.optimizer_checks import build_model_without_storage
 
         with scratch_job():

@@ -9,12 +9,12 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_memory
-from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, ModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomOptimConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
-from llama_c4.model.accounting import get_parameter_shapes, num_non_embedding_parameters, num_parameters
-from llama_c4.model.speedrun.layout import parameter_shapes
+from llama_c4.model.accounting import num_parameters
+from llama_c4.model.family import get_family
 from llama_c4.run.estimate import build_run_plan, estimate_outer_state_bytes
 from llama_c4.run.state import RunState
 from llama_c4.run.trunk_rules import keeps_trunk
@@ -65,12 +65,13 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_
         at_least: Count only the weights if the user's code or parameter groups determine the optimizer state.
     """
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
-    is_custom = isinstance(config.optim, CustomOptimConfig) or isinstance(config.model, CustomModelConfig)
+    is_custom = isinstance(config.optim, CustomOptimConfig) or not get_family(config.model).parameter_shapes
     if at_least and (is_custom or config.optim.groups):
         return bytes_per_value * num_parameters(config.model) * (num_workers(config.topology) or 1)
     num_values = (1 + config.optim.num_states + in_update) * num_parameters(config.model)
     if (num_matrix_states := config.optim.num_matrix_states) is not None:
-        num_values += (num_matrix_states - config.optim.num_states) * num_non_embedding_parameters(config.model)
+        num_matrix_values = get_family(config.model).num_non_embedding_parameters
+        num_values += (num_matrix_states - config.optim.num_states) * num_matrix_values
     return (bytes_per_value * num_values + estimate_outer_state_bytes(config)) * (num_workers(config.topology) or 1)
 
 
@@ -94,19 +95,10 @@ def estimate_disk_bytes(config: RunConfig) -> int:
 def estimate_dynamics_bytes(config: RunConfig) -> int:
     """Estimate the size of the stored gradients, updates and token losses. Other `dynamics` output is negligible."""
     dynamics, updates = config.dynamics, range(1, build_run_plan(config).num_updates + 1)
-    num_excluded = sum(
-        size for name, size in count_parameter_elements(config.model).items() if name in dynamics.files_without
-    )
+    shapes = get_family(config.model).parameter_shapes  # if they are unknown, files are forecast at their full size
+    num_excluded = sum(math.prod(shape) for name, shape in shapes.items() if name in dynamics.files_without)
     num_stored = num_parameters(config.model) - num_excluded
     vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
     loss_bytes = get_token_dtype(config.model.vocab_size).itemsize * (config.data.fixed_tokens or 0)
     files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
     return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)
-
-
-def count_parameter_elements(model: ModelConfig) -> dict[str, int]:
-    """Count the elements of each named parameter without building the model, which would import torch."""
-    if isinstance(model, CustomModelConfig):  # unknown, so files are forecast at their full size
-        return {}
-    shapes = parameter_shapes(model) if isinstance(model, SpeedrunConfig) else get_parameter_shapes(model)
-    return {name: math.prod(shape) for name, shape in shapes.items()}

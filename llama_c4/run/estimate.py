@@ -11,7 +11,6 @@ from typing import Literal
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
-    CustomModelConfig,
     DataConfig,
     RunConfig,
     TrainingConfig,
@@ -20,13 +19,13 @@ from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, should_batch_workers, should_compile
 from llama_c4.config.world import world_size
 from llama_c4.model.accounting import (
-    choose_loss,
     estimate_additional_memory_bytes,
     estimate_evaluation_bytes,
     estimate_memory_bytes,
-    num_budget_parameters,
     num_parameters,
 )
+from llama_c4.model.family import get_family
+from llama_c4.model.ops.loss_chunks import choose_loss
 from llama_c4.optim.lr_schedule import check_scheduled_steps
 from llama_c4.training_plan import TrainingPlan, build_plan, select_checkpoint_epochs
 
@@ -56,7 +55,7 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
     """
     plan = _build_plan(
         config.training,
-        num_parameters=num_budget_parameters(config.model),
+        num_parameters=get_family(config.model).num_budget_parameters,
         context_length=config.model.context_length,
         num_workers=config.topology.num_data_shards,
     )
@@ -77,10 +76,7 @@ def describe_workload(config: RunConfig) -> str:
     The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
     """
     model, workers = config.model, num_workers(config.topology)
-    if isinstance(model, CustomModelConfig):
-        shape = f"{model.class_path} of {num_parameters(model)} parameters with context {model.context_length}"
-    else:
-        shape = f"{model.num_layers} layers of {model.hidden_size} with context {model.context_length}"
+    shape = f"{get_family(model).format_workload()} with context {model.context_length}"
     if workers is not None:
         shape = f"{workers} workers of {shape}"
     batch = f"updates of {config.training.batch_tokens} targets"
@@ -103,7 +99,7 @@ def estimate_outer_state_bytes(config: RunConfig) -> int:
 
 def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
     """Resolve `runtime.loss` to a cross-entropy implementation. `auto` chooses by device type and logits shape."""
-    if isinstance(config.model, CustomModelConfig):  # the chunked loss needs the hidden states and the output head
+    if not get_family(config.model).can_fuse_head:
         return "plain"
     if config.runtime.loss != "auto":
         return config.runtime.loss

@@ -15,7 +15,8 @@ import numpy as np
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import SequenceStream
-from llama_c4.model.accounting import num_non_embedding_parameters, num_parameters
+from llama_c4.model.accounting import num_parameters
+from llama_c4.model.family import get_family
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.checkpointing import (
     build_checkpoint_header,
@@ -240,7 +241,7 @@ class Run(Replica):
                 "cache_identity": self.cache.identity,
                 "tokenizer": describe_tokenizer(self.cache),
                 "parameters": num_parameters(self.config.model),
-                "non_embedding_parameters": num_non_embedding_parameters(self.config.model),
+                "non_embedding_parameters": get_family(self.config.model).num_non_embedding_parameters,
             }
         )
         summary = describe_run(self.config, self.shared, self.folder.path)

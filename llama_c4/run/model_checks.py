@@ -11,13 +11,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import pairwise
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
 from llama_c4.model.custom import EXTRA_STATE, CustomModel
@@ -43,8 +44,6 @@ def check_custom_model(config: RunConfig, runtime: Runtime) -> Runtime:
     Raises:
         ConfigError: The model fails, returns no logits, sees future tokens, or lacks what a setting needs.
     """
-    if not isinstance(config.model, CustomModelConfig):
-        return runtime
     with fork_global_generators(0, "model check", device=runtime.device):
         check = _ModelCheck(config, runtime)
         warnings = [f"warning: {check.subject}: {problem}" for problem in check.run()]
@@ -55,8 +54,7 @@ class _ModelCheck:
     """The checks of one model. Each raises ConfigError, or yields the problems that only deserve a warning."""
 
     def __init__(self, config: RunConfig, runtime: Runtime) -> None:
-        model = build_run_model(config, runtime)
-        assert isinstance(model, CustomModel)
+        model = cast("CustomModel", build_run_model(config, runtime))
         self._config, self._runtime, self._model = config, runtime, model
         self.subject = f"model._target_={model.config.class_path}"
         self._tokens = self._draw_tokens(min(2, resolve_micro_batch_size(config)), config.model.context_length)

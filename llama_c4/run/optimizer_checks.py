@@ -8,14 +8,11 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
-from llama_c4.config.custom_model import bind_model, construct_without_storage
 from llama_c4.config.instantiate import import_target, translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomOptimConfig, RunConfig
 from llama_c4.config.workers import select_worker
-from llama_c4.model.custom import CustomModel
-from llama_c4.model.llama import Llama
-from llama_c4.model.speedrun.model import Speedrun
+from llama_c4.model.family import get_family
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
 from llama_c4.optim.custom.evaluation_weights import has_modes
 from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan
@@ -46,13 +43,8 @@ def check_optimizer(config: RunConfig) -> None:
 
 def build_model_without_storage(config: RunConfig) -> nn.Module:
     """Build the model on the meta device, for the names and shapes of its parameters."""
-    model, dtype = config.model, torch.float64 if config.runtime.precision == "float64" else torch.float32
-    if isinstance(model, CustomModelConfig):
-        module = construct_without_storage(bind_model(model))
-        return CustomModel(module.double() if dtype == torch.float64 else module.float(), model, seed=0)
-    if isinstance(model, SpeedrunConfig):
-        return Speedrun(model, attention="reference", loss="plain", device="meta", dtype=dtype)
-    return Llama(model, attention="reference", loss="plain", device="meta", dtype=dtype)
+    dtype = torch.float64 if config.runtime.precision == "float64" else torch.float32
+    return get_family(config.model).build_without_storage(dtype)
 
 
 def build_checked_optimizer(
@@ -101,7 +93,7 @@ def _describe_groups(config: RunConfig, model: nn.Module, optimizer: torch.optim
     """Describe each group in one line, unless the groups are just the usual ones of this optimizer and model."""
     is_usual = not config.optim.groups and has_single_lr(optimizer) and MUON_FLAG not in optimizer.param_groups[0]
     selects_matrices = (rule := get_rule(optimizer)) is not None and not rule.is_elementwise
-    if is_usual and not (selects_matrices and isinstance(config.model, CustomModelConfig)):
+    if is_usual and not (selects_matrices and not get_family(config.model).parameter_shapes):
         return
     infos = {info.parameter: info for info in describe_parameters(model)}
     for member in list_members(optimizer):

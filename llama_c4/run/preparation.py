@@ -18,7 +18,7 @@ from llama_c4.data.loading.shuffle_order import count_required_tokens
 from llama_c4.data.preparation.partial_cache import CacheBusyError
 from llama_c4.data.preparation.prepare import prepare as prepare_cache
 from llama_c4.log import get_logger
-from llama_c4.model.accounting import num_budget_parameters
+from llama_c4.model.family import get_family
 from llama_c4.run.data_checks import format_prepare_command
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.training_plan import build_plan
@@ -52,7 +52,7 @@ def run_preparation(
     # Compute only the token budget, which `total_sequences` counts in sequences. Errors that matter only for training
     # should not prevent preparing the data.
     plan = build_plan(
-        config.training, num_parameters=num_budget_parameters(config.model), context_length=context_length
+        config.training, num_parameters=get_family(config.model).num_budget_parameters, context_length=context_length
     )
     prepare_once = partial(
         prepare_cache,

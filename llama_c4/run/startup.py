@@ -5,7 +5,6 @@ The summary that a run logs before its first update: model, budget, resolved set
 
 from __future__ import annotations
 
-import dataclasses
 import gc
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
@@ -16,13 +15,13 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count
-from llama_c4.config.schema import CustomModelConfig, CustomScheduleConfig, LlamaConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, num_workers
 from llama_c4.data.cache import describe_cache
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.log import get_logger, log_once
-from llama_c4.model.accounting import num_budget_parameters, num_parameters
-from llama_c4.model.fused_llama import check_fast_path
+from llama_c4.model.accounting import num_parameters
+from llama_c4.model.family import get_family
 from llama_c4.model.ops.linear import cpu_supports_bfloat16
 from llama_c4.optim.lr_schedule import compute_warmup_tokens
 from llama_c4.run.build import (
@@ -58,12 +57,6 @@ from llama_c4.training_plan import Progress
 logger = get_logger(__name__)
 
 
-def check_model_code(config: RunConfig) -> None:
-    """Raise ConfigError if an edit of the built-in model would not affect training. Needs no device."""
-    if isinstance(config.model, LlamaConfig):
-        check_fast_path(config.model)
-
-
 def set_up_device(
     state: RunState, *, ranks: Ranks = SINGLE_PROCESS, pack: RunConfig | None = None
 ) -> tuple[RunConfig, Runtime]:
@@ -80,7 +73,7 @@ def set_up_device(
     if errors := collect_errors(
         lambda: check_tuning(state.config, runtime),
         lambda: check_memory(config, runtime),
-        lambda: check_model_code(config),
+        get_family(config.model).check_code,
     ):
         raise ConfigError(*errors)
     if isinstance(config.model, CustomModelConfig):
@@ -196,7 +189,7 @@ def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool
 
     def start() -> None:
         if not is_local:
-            check_model_code(state.config)
+            get_family(state.config.model).check_code()
             if inputs is not None:
                 check_start(state, inputs, None)
             return
@@ -224,7 +217,7 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     )
     if shared.cache.train.padding_id is not None:
         yield "the budget and `targets` include padding; `unpadded_targets`, losses and throughput do not"
-    yield from describe_budget(config)
+    yield from get_family(config.model).describe_budget(config.training.tokens_per_parameter)
     yield from runtime.notes
     yield _describe_runtime(config, runtime)
 
@@ -246,28 +239,6 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
                 f"the run ends during its warm-up, at {float(total_targets / warmup):.0%} of the peak learning rate"
             )
         yield f"warning: {problem}; lower lr_schedule.warmup_steps or raise the budget"
-
-
-def describe_budget(config: RunConfig) -> Iterator[str]:
-    """Yield a line for each way in which a Llama's options affect a budget that is given per parameter."""
-    model, per_parameter = config.model, config.training.tokens_per_parameter
-    if not isinstance(model, LlamaConfig) or per_parameter is None:
-        return
-    setting, counted = f"training.tokens_per_parameter={per_parameter:g}", num_budget_parameters(model)
-    uncounted = {"the untied head": not model.tie_embeddings, "the QK-norm scales": model.qk_norm}
-    if parts := " and ".join(part for part, is_present in uncounted.items() if is_present):
-        yield f"{setting} counts {counted:,} parameters, without {parts}"
-    if model.hidden_size % model.num_heads:  # no model with default heads exists to compare with
-        return
-    default = num_budget_parameters(dataclasses.replace(model, num_kv_heads=None, head_dim=None))
-    if counted != default:
-        heads = {"num_kv_heads": model.num_kv_heads, "head_dim": model.head_dim}
-        overrides = " and ".join(f"model.{name}={value}" for name, value in heads.items() if value)
-        yield (
-            f"with {overrides}, {setting} gives {abs(counted / default - 1):.1%} "
-            f"{'fewer' if counted < default else 'more'} targets than with the default heads; set "
-            "training.total_tokens to compare at equal budgets"
-        )
 
 
 def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:

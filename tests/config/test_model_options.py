@@ -13,8 +13,9 @@ from llama_c4.config.fields import get_sections, leaves
 from llama_c4.config.identity import build_run_label, recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.hints import FOREIGN_MODEL_KEYS
+from llama_c4.config.schema import RunConfig
+from llama_c4.model.family import get_family
 from llama_c4.run.estimate import build_run_plan
-from llama_c4.run.startup import describe_budget
 
 LLAMA3 = "model.rope_scaling={type:llama3,factor:8,low_freq_factor:1,high_freq_factor:4,original_context_length:256}"
 OPTIONS = ["model.num_kv_heads=1", "model.head_dim=32", "model.tie_embeddings=false", "model.qk_norm=true", LLAMA3]
@@ -64,6 +65,10 @@ def test_options_change_the_identity_and_name_and_survive_saving(tmp_path: Path)
     assert build_run_label(configs[-1]).startswith("20m-kv1-hd32-untied-qknorm-adamw-")
     (tmp_path / "config.yaml").write_text(to_yaml(configs[-1]))
     assert load_config(tmp_path) == compose_config(to_overrides(configs[-1])) == configs[-1]
+
+
+def describe_budget(config: RunConfig) -> list[str]:
+    return list(get_family(config.model).describe_budget(config.training.tokens_per_parameter))
 
 
 def test_untying_and_qk_norm_keep_the_plan_and_the_summary_reports_it() -> None:

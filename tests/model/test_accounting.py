@@ -16,8 +16,9 @@ from llama_c4.config.schema import DynamicsName, LlamaConfig, ModelConfig, Speed
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.recording import second_order
 from llama_c4.model import accounting
+from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.ops import linear
+from llama_c4.model.ops import linear, loss_chunks
 from llama_c4.model.speedrun.model import build_speedrun
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
@@ -41,7 +42,7 @@ def preset(name: str) -> LlamaConfig:
 @pytest.mark.parametrize(("name", "counts"), PRESETS.items())
 def test_presets_have_their_published_parameter_counts(name: str, counts: tuple[int, int]) -> None:
     config = preset(name)
-    assert (accounting.num_parameters(config), accounting.num_non_embedding_parameters(config)) == counts
+    assert (accounting.num_parameters(config), get_family(config).num_non_embedding_parameters) == counts
 
 
 @pytest.mark.parametrize("name", PRESETS)
@@ -53,13 +54,13 @@ def test_meta_model_has_the_counted_parameters(name: str) -> None:
 
 
 def test_20m_preset_needs_154_mflops_per_target() -> None:
-    assert accounting.flops_per_target(preset("20m")) == 6 * 20_403_520 + 12 * 8 * 1024 * 320
-    assert round(accounting.flops_per_target(preset("20m")) / 1e6) == 154
+    assert get_family(preset("20m")).flops_per_token == 6 * 20_403_520 + 12 * 8 * 1024 * 320
+    assert round(get_family(preset("20m")).flops_per_token / 1e6) == 154
 
 
 def test_chunked_loss_is_chosen_for_large_logits() -> None:
     def chosen(device: str, batch: int, context: int, vocabulary: int) -> str:
-        return accounting.choose_loss(
+        return loss_chunks.choose_loss(
             device_type=device, micro_batch_size=batch, context_length=context, vocab_size=vocabulary
         )
 
@@ -230,5 +231,5 @@ def test_accounting_does_not_import_torch() -> None:
 def test_loss_chunk_size_matches_the_estimate() -> None:
     from llama_c4.model.ops import cross_entropy as loss
 
-    assert loss.CHUNK_ROWS is accounting.CHUNK_ROWS
-    assert torch.device("cpu").type in accounting.CHUNK_ROWS
+    assert loss.CHUNK_ROWS is loss_chunks.CHUNK_ROWS
+    assert torch.device("cpu").type in loss_chunks.CHUNK_ROWS

@@ -21,6 +21,7 @@ from llama_c4.model import accounting, fused_llama
 from llama_c4.model.arena import Arena
 from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND
 from llama_c4.model.compiled import compile_loss
+from llama_c4.model.family import get_family
 from llama_c4.model.fused_llama import FusedLlama, check_fast_path
 from llama_c4.model.generation import CachedDecoder
 from llama_c4.model.llama import Llama, build_llama_config, build_model
@@ -324,12 +325,12 @@ def test_counts_match_the_model_and_its_matmuls(name: str) -> None:
     model = Llama(config, device="meta")
     shapes = [(key, tuple(p.shape)) for key, p in model.named_parameters()]
     sizes = {key: math.prod(shape) for key, shape in shapes}
-    assert list(accounting.get_parameter_shapes(config).items()) == shapes
+    assert list(get_family(config).parameter_shapes.items()) == shapes
     assert accounting.num_parameters(config) == sum(sizes.values())
     inner = sum(size for key, size in sizes.items() if key.startswith(("layers.", "norm.")))
-    assert accounting.num_non_embedding_parameters(config) == inner
+    assert get_family(config).num_non_embedding_parameters == inner
     scores = sum(12 * config.context_length * block.attention.wq.out_features for block in model.layers)
-    assert accounting.flops_per_target(config) == 6 * (inner + model.output_head.numel()) + scores
+    assert get_family(config).flops_per_token == 6 * (inner + model.output_head.numel()) + scores
 
 
 @pytest.mark.slow

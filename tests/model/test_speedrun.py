@@ -14,6 +14,7 @@ from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting
 from llama_c4.model.compiled import compile_loss
+from llama_c4.model.family import get_family
 from llama_c4.model.ops.attention import find_earliest_keys, reference_attention
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
 from llama_c4.model.speedrun import layers, layout
@@ -205,7 +206,7 @@ def test_published_config_has_the_published_counts() -> None:
     sizes = {name: math.prod(shape) for name, shape in layout.parameter_shapes(config).items()}
     assert (sizes["qk_bank"], sizes["vo_bank"], sizes["mlp_bank"]) == (8_257_536, 8_257_536, 51_904_512)
     assert (sizes["lm_head"], sizes["value_embeds"]) == (38_633_472, 154_533_888)
-    assert (accounting.num_parameters(config), accounting.num_non_embedding_parameters(config)) == (
+    assert (accounting.num_parameters(config), get_family(config).num_non_embedding_parameters) == (
         261_799_411,
         68_632_051,
     )

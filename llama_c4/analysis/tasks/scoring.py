@@ -17,8 +17,7 @@ from torch.nn.attention import sdpa_kernel
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.model.generation import CachedDecoder, sample_token
-from llama_c4.model.language_model import LanguageModel, LinearHeadModel
-from llama_c4.model.llama import Llama
+from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.device_and_precision import Runtime
@@ -110,13 +109,13 @@ class Scorer:
         size = self._count_sequences(length)
         for start in range(0, len(prompts), size):
             tokens = pending = self._to_tensor(prompts[start : start + size])
-            decoder = CachedDecoder(model, length) if isinstance(model, Llama) and model.can_use_fast_path() else None
+            decoder = CachedDecoder(model, length) if model.can_use_fast_path() else None
             outputs: list[list[int]] = [[] for _ in tokens]
             active = list(range(len(tokens)))
             while active and len(outputs[active[0]]) < sampling.tokens:
                 with self.runtime.autocast(), sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
                     if decoder is None:
-                        states, project = self._forward(tokens)
+                        states, project = model.forward_to_head(tokens, fast=False)
                         logits = project(states[:, -1])
                     else:
                         logits = decoder.feed(pending)
@@ -134,19 +133,11 @@ class Scorer:
     def _to_tensor(self, ids: Sequence[object]) -> Tensor:
         return torch.tensor(ids, dtype=torch.int64, device=self.runtime.device)
 
-    def _forward(self, tokens: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
-        """Return states [B, T, …] and the map from states to logits, so that prompts can skip the output head."""
-        model = self.model
-        if isinstance(model, LinearHeadModel) and model.can_fuse_head():
-            hidden = model.select_hidden(fast=model.can_use_fast_path())
-            return model.hidden_by_subsequence(tokens, hidden), model.logits
-        return model(tokens), lambda logits: logits
-
     def _score_positions(self, tokens: Tensor, positions: Tensor, targets: Tensor) -> tuple[list[float], list[bool]]:
         """Score targets [n] at positions [n] of the flattened tokens [B, T]."""
         chunk_size, log_probs, is_greedy = max(1, _MAX_LOGITS // self.model.config.vocab_size), [], []
         with self.runtime.autocast(), sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
-            states, project = self._forward(tokens)
+            states, project = self.model.forward_to_head(tokens, fast=self.model.can_use_fast_path())
             states = states.flatten(0, 1)
             for rows, labels in zip(positions.split(chunk_size), targets.split(chunk_size), strict=True):
                 logits = project(states[rows]).to(self.runtime.param_dtype)  # [n, V]

@@ -30,7 +30,6 @@ from llama_c4.config.schema import (
     DynamicsConfig,
     DynamicsName,
     FilesConfig,
-    LlamaConfig,
     MarkovConfig,
     RunConfig,
     ScheduledMomentumConfig,
@@ -176,7 +175,7 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
             f"model.context_length={length}. Set evaluation.sampled_train_tokens={length} or more, or null."
         )
     eval_length = config.evaluation.context_length
-    if eval_length is not None and eval_length > length and isinstance(config.model, LlamaConfig):
+    if eval_length is not None and eval_length > (config.model.max_sequence_length or eval_length):
         yield (
             f"evaluation.context_length={eval_length} exceeds model.context_length={length}, but a Llama cannot "
             "process longer sequences than it is trained on. Use a smaller length, or null."
@@ -437,7 +436,7 @@ def check_data_source(config: RunConfig) -> Iterator[str]:
                 f"model.vocab_size={config.model.vocab_size}. Set the vocabulary size of the files (50257 or more for "
                 "GPT-2), or select data=tokens."
             )
-        if isinstance(config.model, SpeedrunConfig) and config.model.document_begin != data.document_begin:
+        if config.model.document_begin not in (None, data.document_begin):
             yield (
                 f"model.document_begin={config.model.document_begin} differs from "
                 f"data.document_begin={data.document_begin}. Set both to the token that precedes each document in the "

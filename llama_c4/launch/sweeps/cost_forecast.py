@@ -18,12 +18,13 @@ from typing import Literal, Protocol
 from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import align_columns, format_count, format_duration
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.allocation import list_visible_gpus
 from llama_c4.launch.settings.world_size import set_world_size
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.model.accounting import num_parameters
+from llama_c4.model.family import get_family
 from llama_c4.run.disk_space import estimate_disk_bytes, estimate_recovery_bytes
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
 from llama_c4.studies.results.run_summary import scan
@@ -145,7 +146,7 @@ def forecast_stage(
         working_bytes=max(map(estimate_recovery_bytes, configs)),
         memory_bytes=max(estimate_run_memory(config, run_device) for config in configs),
         device=run_device,
-        omits_activations=any(isinstance(config.model, CustomModelConfig) for config in configs),
+        omits_activations=not all(get_family(config.model).has_exact_costs for config in configs),
     )
 
 

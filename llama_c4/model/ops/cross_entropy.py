@@ -30,10 +30,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.double_backward.cross_entropy import IGNORE_INDEX, double_backward_cross_entropy_sum
 from llama_c4.model.ops.higher_order import recompute_gradients
 from llama_c4.model.ops.linear import cpu_supports_bfloat16, get_matmul_dtype, linear
+from llama_c4.model.ops.loss_chunks import CHUNK_ROWS, SOFTMAX_ROWS
 
 LossImpl = Literal["plain", "chunked"]
 """The implementations available for training."""

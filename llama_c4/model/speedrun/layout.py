@@ -7,7 +7,6 @@ Notation: C hidden size, D head size (C/6), F MLP width, V vocabulary size.
 
 from __future__ import annotations
 
-import math
 from typing import Literal, NamedTuple
 
 from llama_c4.config.schema import SpeedrunConfig
@@ -97,17 +96,6 @@ def bank_lr_multipliers() -> dict[str, tuple[float, ...]]:
         "vo_bank": (1.0,) * 2 * len(ATTENTION_LAYERS),
         "mlp_bank": tuple(m for pair in mlp for m in pair),
     }
-
-
-def num_parameters(config: SpeedrunConfig) -> int:
-    """Count all elements of the banks and tables, including unused elements."""
-    return sum(map(math.prod, parameter_shapes(config).values()))
-
-
-def num_embedding_parameters(config: SpeedrunConfig) -> int:
-    """Count the elements of the tied token embedding and of the value embeddings."""
-    shapes = parameter_shapes(config)
-    return math.prod(shapes["lm_head"]) + math.prod(shapes["value_embeds"])
 
 
 def head_sizes(config: SpeedrunConfig, layer: int) -> tuple[int, int]:

@@ -17,7 +17,7 @@ document boundaries, but smearing and the key shift do. Parameters have the same
 matrices of all layers are stacked into a few parameters ("banks"). Sources: github.com/KellerJordan/modded-nanogpt and
 github.com/shawnghu/nanogpt-fullbatch.
 
-Notation: T sequence length, C hidden size, V vocabulary size. The building blocks are in `speedrun_layers`.
+Notation: T sequence length, C hidden size, V vocabulary size. The building blocks are in `speedrun.layers`.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ class Speedrun(LinearHeadModel):
         loss: Cross-entropy implementation used by `loss_sum`.
         dtype: Parameter dtype, float32 or float64.
         products: The dtype of matmuls under autocast. Defaults to `dtype`.
+        recompute: Enables activation checkpointing.
     """
 
     softcap = LOGIT_SOFTCAP
@@ -106,10 +107,11 @@ class Speedrun(LinearHeadModel):
         device: torch.device | str = "cpu",
         dtype: torch.dtype = torch.float32,
         products: torch.dtype | None = None,
+        recompute: bool = False,
     ) -> None:
         super().__init__()
         device, head_size = torch.device(device), config.hidden_size // NUM_HEADS
-        self._config, self.loss_impl = config, loss
+        self._config, self.loss_impl, self.recompute = config, loss, recompute
         self.uses_flex_attention = attention == "flex"
         self.banks = bank_lr_multipliers()
         self.attend: CausalAttention = build_attention(
@@ -265,6 +267,7 @@ def build_speedrun(
     attention: str,
     loss: LossImpl,
     products: torch.dtype | None = None,
+    recompute: bool = False,
 ) -> Speedrun:
     """Build a speedrun model and initialize it from a seed, without touching the global RNG state.
 
@@ -272,12 +275,7 @@ def build_speedrun(
     the device.
     """
     model = Speedrun(
-        config,
-        attention=attention,
-        loss=loss,
-        device=device,
-        dtype=dtype,
-        products=products,
+        config, attention=attention, loss=loss, device=device, dtype=dtype, products=products, recompute=recompute
     )
     rng = make_generator(seed, "initial weights")
     with torch.no_grad():

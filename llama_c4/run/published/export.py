@@ -27,11 +27,12 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.formatting import escape_markdown
-from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, SpeedrunConfig, TextConfig
+from llama_c4.config.schema import ModelConfig, RunConfig, TextConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
+from llama_c4.model.family import get_family
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
@@ -180,24 +181,21 @@ def choose_subfolder(config: RunConfig) -> str:
     batch_tokens, uses_fresh_data = config.training.batch_tokens, config.data.fixed_tokens is None
     if is_batch_whole_set(config.data, config.training):
         return "full_batch"
-    has_preset = not isinstance(config.model, CustomModelConfig)
-    if (
-        has_preset
-        and batch_tokens != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens
-    ):
+    preset = _find_nearest_preset(config.model)
+    if preset is not None and batch_tokens != compose_config([f"model={preset}"]).training.batch_tokens:
         return f"batch_ladder/batch_{batch_tokens}/{'fresh_data' if uses_fresh_data else 'fixed_set'}"
     return "fresh_data" if uses_fresh_data else "small_batch_control"
 
 
-def _find_nearest_preset(model: ModelConfig) -> str:
+def _find_nearest_preset(model: ModelConfig) -> str | None:
     """Find the `model=` choice of the same architecture with the most similar shape; runs do not store the choice."""
+    family, sizes = get_family(model), tuple(getattr(model, field, 0) for field in SHAPE_FIELDS)
     distances = {
-        name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE_FIELDS, shape, strict=True))
+        name: sum(abs(math.log(size / preset_size)) for size, preset_size in zip(sizes, shape, strict=True))
         for shape, name in get_model_names().items()
+        if family.has_preset(name) or shape == sizes
     }
-    is_speedrun = isinstance(model, SpeedrunConfig)
-    candidates = [name for name in distances if name.startswith("speedrun") == is_speedrun or distances[name] == 0]
-    return min(candidates, key=distances.__getitem__)
+    return min(distances, key=distances.__getitem__, default=None)
 
 
 def _build_card(run_dir: Path, name: str, config: RunConfig) -> DatasetCard:
@@ -211,12 +209,7 @@ def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Yield the main settings for the dataset card, as (label, value) pairs."""
     model, plan = config.model, build_run_plan(config)
     yield "parameters", f"{num_parameters(model):,}"
-    shape = (
-        model.class_path
-        if isinstance(model, CustomModelConfig)
-        else f"{model.num_layers} layers, width {model.hidden_size}"
-    )
-    yield "model", f"{shape}, context {model.context_length}"
+    yield "model", f"{get_family(model).describe_shape()}, context {model.context_length}"
     yield "data", config.data.name
     if config.data.fixed_tokens is not None:
         passes = plan.total_targets / config.data.fixed_tokens

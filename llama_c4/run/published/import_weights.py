@@ -15,8 +15,8 @@ from llama_c4 import __version__
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity, select_settings
-from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
-from llama_c4.model.speedrun.layout import parameter_shapes
+from llama_c4.config.schema import ModelConfig, RunConfig
+from llama_c4.model.family import get_family
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.storage.checkpoint.format import write_checkpoint
 from llama_c4.storage.checkpoint.header import CheckpointHeader
@@ -72,8 +72,7 @@ def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
         tensors = {name.removesuffix(".weight"): tensor for name, tensor in load_file(file).items()}
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file} cannot be read as safetensors ({error})") from error
-    assert isinstance(model, SpeedrunConfig)
-    shapes, weights = parameter_shapes(model), dict[str, Tensor]()
+    shapes, weights = get_family(model).parameter_shapes, dict[str, Tensor]()
     for name, shape in shapes.items():
         tensor = remove_padding(tensors[name], shape) if name in tensors else None
         if tensor is None:

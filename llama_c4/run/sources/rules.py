@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from bisect import bisect_left
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
-from llama_c4.config.architecture import INIT_FIELDS
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, RunConfig
+from llama_c4.config.schema import LlamaConfig, ModelConfig, RunConfig
+from llama_c4.model.family import get_family
 from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.storage.checkpoint.json_records import Origin
 from llama_c4.training_plan import TrainingPlan
 
-_FREE_MODEL_FIELDS = (
-    "context_length", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin", "segment_cap",
-    "window_blocks", "short_window", "long_window", *INIT_FIELDS,
-)  # fmt: skip
-"""The model settings that change no tensor, so they may differ from the source's."""
 _OPTIMIZER_STATE = "the optimizer state would be meaningless"
 _DATA_POSITION = "the data position would be meaningless"
 _FIXED_IN_BRANCH = {
@@ -86,19 +80,12 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
 
 def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str, str]:
     """Describe the differences that change a tensor, by key. A custom model's tensors are checked on loading."""
-    if isinstance(model, CustomModelConfig) or isinstance(source, CustomModelConfig):
+    old, new = get_family(source).shape_settings, get_family(model).shape_settings
+    if not old or not new:
         return {}
     if model.name != source.name:
         return diff_settings({"model.name": source.name}, {"model.name": model.name})
-
-    def describe(model: ModelConfig) -> dict[str, Any]:
-        values = dataclasses.asdict(model)
-        if isinstance(model, LlamaConfig):
-            values["num_kv_heads"] = model.num_kv_heads or model.num_heads
-            values["head_dim"] = model.head_dim or model.hidden_size // model.num_heads
-        return {f"model.{name}": value for name, value in values.items() if name not in _FREE_MODEL_FIELDS}
-
-    return diff_settings(describe(source), describe(model))
+    return diff_settings(old, new)
 
 
 def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str]:

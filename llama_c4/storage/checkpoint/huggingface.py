@@ -29,11 +29,10 @@ from llama_c4.config.architecture import INIT_FIELDS, get_head_size, get_num_kv_
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, RopeScalingConfig, SpeedrunConfig
+from llama_c4.config.schema import LlamaConfig, ModelConfig, RopeScalingConfig
 from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, parse
 from llama_c4.log import get_logger
-from llama_c4.model.accounting import get_parameter_shapes
-from llama_c4.model.speedrun.layout import parameter_shapes
+from llama_c4.model.family import get_family
 from llama_c4.runtime.atomic_io import atomic_folder, format_strict_json, sync_file
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE
 
@@ -168,17 +167,17 @@ def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
         state_dict = load_file(file)
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file} cannot be read as safetensors ({error})") from error
-    if isinstance(config, CustomModelConfig):  # only the model's code knows its tensors
-        return state_dict
-    if isinstance(config, LlamaConfig):
+    if get_family(config).parameter_shapes:  # otherwise only the model's code knows its tensors
         native_names = {hf_name: name for name, hf_name in map_to_hf_names(config).items()}
         state_dict = {native_names.get(name, name): tensor for name, tensor in state_dict.items()}
-    check_shapes(_list_shapes(state_dict), config, source=str(file))
+        check_shapes(_list_shapes(state_dict), config, source=str(file))
     return state_dict
 
 
-def map_to_hf_names(config: LlamaConfig) -> dict[str, str]:
-    """Map each llama_c4 parameter name to its Hugging Face name."""
+def map_to_hf_names(config: ModelConfig) -> dict[str, str]:
+    """Map each llama_c4 parameter name to its Hugging Face name. Only a Llama has such names."""
+    if not isinstance(config, LlamaConfig):
+        return {}
     layers = {
         f"layers.{i}.{name}": f"model.layers.{i}.{hf_name}"
         for i in range(config.num_layers)
@@ -191,13 +190,9 @@ def _list_shapes(state_dict: Mapping[str, Tensor]) -> dict[str, tuple[int, ...]]
     return {name: tuple(tensor.shape) for name, tensor in state_dict.items()}
 
 
-def check_shapes(shapes: Mapping[str, tuple[int, ...]], config: LlamaConfig | SpeedrunConfig, *, source: str) -> None:
+def check_shapes(shapes: Mapping[str, tuple[int, ...]], config: ModelConfig, *, source: str) -> None:
     """Raise CheckpointError unless `shapes` has exactly the model's parameter names and shapes."""
-    expected, hf_names = (
-        (parameter_shapes(config), {})
-        if isinstance(config, SpeedrunConfig)
-        else (get_parameter_shapes(config), map_to_hf_names(config))
-    )
+    expected, hf_names = get_family(config).parameter_shapes, map_to_hf_names(config)
     labels = {name: f"{name} ({hf_names[name]})" if hf_names.get(name, name) != name else name for name in expected}
     missing, unexpected = sorted(expected.keys() - shapes.keys()), sorted(shapes.keys() - expected.keys())
     if missing or unexpected:

@@ -22,9 +22,10 @@ from torch import Tensor
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
+from llama_c4.model.family import get_family
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import Engine, build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
 from llama_c4.run.estimate import build_run_plan
@@ -153,10 +154,9 @@ class _CaseTracer:
             compose_config([*model_overrides, "data=markov", *self._overrides, "runtime.compile=true"])
         )
         micro_batch_size = resolve_micro_batch_size(config)
-        has_fixed_depth = not isinstance(config.model, LlamaConfig) or config.model.window_blocks is not None
         return [
             *model_overrides,
-            *([] if has_fixed_depth else ["model.num_layers=2"]),
+            *([] if get_family(config.model).has_fixed_depth else ["model.num_layers=2"]),
             f"training.micro_batch_size={micro_batch_size}",
             f"training.batch_tokens={micro_batch_size * config.model.context_length}",
             f"runtime.precision={runtime.precision}",

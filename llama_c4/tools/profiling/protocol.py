@@ -16,7 +16,7 @@ from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig, SyncConfig
 from llama_c4.config.workers import select_worker
-from llama_c4.model.accounting import flops_per_target
+from llama_c4.model.family import get_family
 
 
 @final
@@ -101,7 +101,7 @@ def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: in
     size, because it determines their micro-batches.
     """
     batch_tokens, context_length = config.training.batch_tokens, config.model.context_length
-    token_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))
+    token_budget = int(cores * FLOP_BUDGET_PER_CORE / get_family(config.model).flops_per_token)
     if config.has_divisible_batch:
         num_sequences = 2 ** max(0, (token_budget // context_length).bit_length() - 1)
         batch_tokens = min(batch_tokens, context_length * max(num_sequences, config.training.micro_batch_size))

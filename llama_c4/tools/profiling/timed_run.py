@@ -17,7 +17,7 @@ from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import Batch
 from llama_c4.data.loading.sharding import SharedStream, SplitStream
-from llama_c4.model.accounting import flops_per_target
+from llama_c4.model.family import get_family
 from llama_c4.model.ops.linear import emulates_bfloat16, get_matmul_dtype
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import (
@@ -191,7 +191,7 @@ def _build_result(
     }
     # Workers that do not split the batch each process a full batch.
     batch_copies = (num_workers(config.topology) or 1) // config.topology.num_data_shards
-    achieved_flops = batch_copies * batch_tokens / update_seconds * flops_per_target(config.model)
+    achieved_flops = batch_copies * batch_tokens / update_seconds * get_family(config.model).flops_per_token
     first_update_seconds = stopwatch.first_update - built_time
     return {
         "targets_per_second": batch_tokens / update_seconds,
@@ -205,7 +205,7 @@ def _build_result(
         "peak_memory_bytes": peak_bytes,
         "memory_share": None if peak_bytes is None or total_bytes is None else peak_bytes / total_bytes,
         "allocation_retries": count_allocation_retries(runtime.device),
-        "flops_per_target": flops_per_target(config.model),
+        "flops_per_target": get_family(config.model).flops_per_token,
         "flops_per_second": achieved_flops,
         "utilization": achieved_flops / measure_matmul_flops(runtime),
         "environment": describe_environment(runtime),

@@ -29,9 +29,10 @@ from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.log import get_logger
+from llama_c4.model.family import get_family
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.device_and_precision import resolve_device_type
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
@@ -327,7 +328,7 @@ def _save_best(
             f"because {batch_tokens:,} would take too long on this CPU"
         )
     print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
-    if isinstance(compose_config(overrides).model, CustomModelConfig):
+    if not get_family(compose_config(overrides).model).has_exact_costs:
         print("a custom model is assumed to need 6 FLOPs per parameter and target; attention and sparsity are ignored")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
     path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))

@@ -1,0 +1,413 @@
+"""Model families: everything that differs between Llama, the speedrun model and a custom model.
+
+`get_family(config.model)` counts the parameters, FLOPs and activations of a model, and builds it. Only building imports
+torch, so sweeps are planned without it.
+
+Notation: T sequence length, C hidden size, F intermediate size, L layers, H query heads, G key and value heads, K head
+size, V vocabulary size, P parameters.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+
+from llama_c4.config.architecture import INIT_FIELDS, get_head_size, get_num_kv_heads
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.model.speedrun import layout
+
+if TYPE_CHECKING:
+    import torch
+
+    from llama_c4.model.language_model import LanguageModel
+
+Config = TypeVar("Config", LlamaConfig, SpeedrunConfig, CustomModelConfig)
+Shapes = dict[str, tuple[int, ...]]
+Precision = Literal["float32", "bfloat16", "float64"]
+ExecutionMode = Literal["cpu", "cuda", "compiled"]
+"""CPU, eager mode on GPU, or torch.compile on GPU."""
+
+VALUE_BYTES = {"float64": 8, "float32": 4, "bfloat16": 2}
+"""Bytes per activation value, and per element of an attention mask that a fused kernel saves."""
+PARAMETER_BYTES = {"float64": 8, "float32": 4, "bfloat16": 4}
+"""Bytes per parameter, and per value of the residual stream."""
+CPU_BFLOAT16_BYTES = 2.6
+"""Average bytes per saved value under bfloat16 autocast on CPU, which also saves the float32 residual stream."""
+SAVED_VECTORS: dict[ExecutionMode, tuple[int, int]] = {"cpu": (4, 3), "cuda": (2, 3), "compiled": (2, 2)}
+"""Vectors that a Llama layer saves for backward, per token: of size C, and of size (H + G)·K, by default 2C."""
+_SHAPELESS_FIELDS = (
+    "context_length", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin", "segment_cap",
+    "window_blocks", "short_window", "long_window", *INIT_FIELDS,
+)  # fmt: skip
+"""The model settings that change the shape of no tensor."""
+
+
+class ModelFamily(ABC, Generic[Config]):
+    """An architecture with its settings.
+
+    Attributes:
+        has_exact_costs: False if FLOPs follow a rule of thumb and memory estimates omit the activations.
+        can_fuse_head: The model exposes its hidden states and output head, as the chunked loss requires.
+        export_format: The default of `llama-c4 export --as`.
+    """
+
+    has_exact_costs = True
+    can_fuse_head = True
+    export_format = "safetensors"
+
+    def __init__(self, config: Config) -> None:
+        self.config: Config = config
+
+    @abstractmethod
+    def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
+        """Build the model and initialize its weights from the seed, without touching the global RNG state.
+
+        Args:
+            initialize: False allows uninitialized weights, for a caller that loads weights next.
+            options: `device`, `dtype`, `attention`, `loss`, `products` and `recompute`; see `llama.Llama`.
+
+        Raises:
+            ConfigError: The attention kernel is not available, or a custom model cannot be constructed.
+        """
+
+    @abstractmethod
+    def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
+        """Build the model on the meta device, for the names and shapes of its parameters."""
+
+    def check_code(self) -> None:
+        """Raise ConfigError if an edit of the model's source would not affect training. Needs no device."""
+
+    @property
+    @abstractmethod
+    def parameter_shapes(self) -> Shapes:
+        """Name → shape, in the order of `named_parameters`. Empty if only the model's code knows them."""
+
+    @property
+    def shape_settings(self) -> dict[str, Any]:
+        """Key → value of the settings that determine the tensors. Empty if only the model's code knows them."""
+        values = dataclasses.asdict(self.config)
+        return {f"model.{name}": value for name, value in values.items() if name not in _SHAPELESS_FIELDS}
+
+    @property
+    def num_parameters(self) -> int:
+        """Number of unique parameters, P, including any that the model never uses."""
+        return sum(map(math.prod, self.parameter_shapes.values()))
+
+    @property
+    @abstractmethod
+    def num_embedding_parameters(self) -> int:
+        """Number of parameters in look-up tables."""
+
+    @property
+    def num_head_parameters(self) -> int:
+        """Number of parameters in an output head that is known to be separate from the embedding."""
+        return 0
+
+    @property
+    def num_non_embedding_parameters(self) -> int:
+        """The model size that some papers report. It excludes a built-in model's output head, tied or not."""
+        return self.num_parameters - self.num_embedding_parameters - self.num_head_parameters
+
+    @property
+    def num_budget_parameters(self) -> int:
+        """Number of parameters that `training.tokens_per_parameter` multiplies."""
+        return self.num_parameters
+
+    def describe_budget(self, tokens_per_parameter: float | None) -> Iterator[str]:
+        """Yield a line for each way in which the model's options affect a budget that is given per parameter."""
+        yield from ()
+
+    @property
+    @abstractmethod
+    def flops_per_token(self) -> int:
+        """FLOPs of the forward and backward pass.
+
+        A multiply-add is 2 FLOPs, and each forward matmul has two more in backward.
+        """
+
+    @abstractmethod
+    def estimate_saved_bytes(self, precision: Precision, mode: ExecutionMode, *, recompute: bool) -> float:
+        """Estimate the activations that one token saves for backward."""
+
+    @abstractmethod
+    def estimate_forward_bytes(self, batch_size: int, length: int, precision: Precision) -> tuple[float, float]:
+        """Estimate the residual stream and one layer's activations in a forward pass without gradients.
+
+        The coefficients are fitted to CUDA allocations in eager mode.
+        """
+
+    @property
+    def has_fixed_depth(self) -> bool:
+        """True if `model.num_layers` cannot be lowered without changing other settings."""
+        return True
+
+    def has_preset(self, name: str) -> bool:
+        """Check whether a built-in `model=` choice has this architecture."""
+        return False
+
+    @abstractmethod
+    def describe_shape(self) -> str:
+        """Describe the architecture in a few words."""
+
+    @abstractmethod
+    def format_workload(self) -> str:
+        """Format the model's part of `runtime.tuned_for`. Stored values are compared with it, so it must not change."""
+
+
+BuiltInConfig = TypeVar("BuiltInConfig", LlamaConfig, SpeedrunConfig)
+
+
+class _TransformerFamily(ModelFamily[BuiltInConfig]):
+    def describe_shape(self) -> str:
+        return f"{self.config.num_layers} layers, width {self.config.hidden_size}"
+
+    def format_workload(self) -> str:
+        return f"{self.config.num_layers} layers of {self.config.hidden_size}"
+
+    def _count_vector_bytes(self, precision: Precision) -> tuple[int, int]:
+        """Count the bytes of one token's residual stream [C] and of its MLP activations [F]."""
+        config = self.config
+        return PARAMETER_BYTES[precision] * config.hidden_size, VALUE_BYTES[precision] * config.intermediate_size
+
+
+class LlamaFamily(_TransformerFamily[LlamaConfig]):
+    """Llama; see `model.llama`."""
+
+    export_format = "transformers"
+
+    def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
+        from llama_c4.model.llama import build_model
+
+        return build_model(self.config, seed=seed, initialize=initialize, **options)
+
+    def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
+        from llama_c4.model.llama import Llama
+
+        return Llama(self.config, attention="reference", loss="plain", device="meta", dtype=dtype)
+
+    def check_code(self) -> None:
+        from llama_c4.model.fused_llama import check_fast_path
+
+        check_fast_path(self.config)
+
+    @property
+    def _block_shapes(self) -> Shapes:
+        config = self.config
+        hidden, intermediate, head_size = config.hidden_size, config.intermediate_size, get_head_size(config)
+        query_size, kv_size = config.num_heads * head_size, get_num_kv_heads(config) * head_size
+        return {
+            "attention_norm": (hidden,),
+            "attention.wq": (query_size, hidden),
+            "attention.wk": (kv_size, hidden),
+            "attention.wv": (kv_size, hidden),
+            "attention.wo": (hidden, query_size),
+            **dict.fromkeys(("attention.q_norm", "attention.k_norm") if config.qk_norm else (), (head_size,)),
+            "ffn_norm": (hidden,),
+            "ffn.w_gate": (intermediate, hidden),
+            "ffn.w_up": (intermediate, hidden),
+            "ffn.w_down": (hidden, intermediate),
+        }
+
+    @property
+    def parameter_shapes(self) -> Shapes:
+        config = self.config
+        table, block = (config.vocab_size, config.hidden_size), self._block_shapes
+        layers = {f"layers.{i}.{name}.weight": shape for i in range(config.num_layers) for name, shape in block.items()}
+        head = {} if config.tie_embeddings else {"lm_head.weight": table}
+        return {"embedding.weight": table, **layers, "norm.weight": (config.hidden_size,), **head}
+
+    @property
+    def shape_settings(self) -> dict[str, Any]:
+        heads = {"model.num_kv_heads": get_num_kv_heads(self.config), "model.head_dim": get_head_size(self.config)}
+        return super().shape_settings | heads
+
+    @property
+    def num_parameters(self) -> int:
+        """P = V·C + L·(2·(H + G)·K·C + 3·C·F + 2C) + C. An untied output head adds V·C, and QK-norm adds 2·L·K."""
+        layers = self.config.num_layers * sum(map(math.prod, self._block_shapes.values()))
+        return self.num_embedding_parameters + layers + self.config.hidden_size + self.num_head_parameters
+
+    @property
+    def num_embedding_parameters(self) -> int:
+        return self.config.vocab_size * self.config.hidden_size
+
+    @property
+    def num_head_parameters(self) -> int:
+        return 0 if self.config.tie_embeddings else self.num_embedding_parameters
+
+    @property
+    def num_budget_parameters(self) -> int:
+        """P without an untied head and QK-norm scales, so that neither option changes the training data."""
+        return LlamaFamily(dataclasses.replace(self.config, tie_embeddings=True, qk_norm=False)).num_parameters
+
+    def describe_budget(self, tokens_per_parameter: float | None) -> Iterator[str]:
+        if tokens_per_parameter is None:
+            return
+        config, counted = self.config, self.num_budget_parameters
+        setting = f"training.tokens_per_parameter={tokens_per_parameter:g}"
+        uncounted = {"the untied head": not config.tie_embeddings, "the QK-norm scales": config.qk_norm}
+        if parts := " and ".join(part for part, is_present in uncounted.items() if is_present):
+            yield f"{setting} counts {counted:,} parameters, without {parts}"
+        if config.hidden_size % config.num_heads:  # no model with default heads exists to compare with
+            return
+        default = LlamaFamily(dataclasses.replace(config, num_kv_heads=None, head_dim=None)).num_budget_parameters
+        if counted != default:
+            heads = {"num_kv_heads": config.num_kv_heads, "head_dim": config.head_dim}
+            overrides = " and ".join(f"model.{name}={value}" for name, value in heads.items() if value)
+            yield (
+                f"with {overrides}, {setting} gives {abs(counted / default - 1):.1%} "
+                f"{'fewer' if counted < default else 'more'} targets than with the default heads; set "
+                "training.total_tokens to compare at equal budgets"
+            )
+
+    @property
+    def flops_per_token(self) -> int:
+        """6P + 12·L·T·H·K, which is 154 MFLOPs for `model=20m`.
+
+        P counts the vocabulary matrix once, because the embedding of an untied model is only a table look-up. As is
+        usual for MFU, the attention term counts all T positions, not only the causal half.
+        """
+        config = self.config
+        attention = 12 * config.num_layers * config.context_length * config.num_heads * get_head_size(config)
+        return 6 * (self.num_parameters - self.num_head_parameters) + attention
+
+    def estimate_saved_bytes(self, precision: Precision, mode: ExecutionMode, *, recompute: bool) -> float:
+        """Count 4C + 3(H + G)·K + 3F values per layer on CPU and fewer on GPU, plus T for a document mask.
+
+        With activation checkpointing, count one layer's values, and C for each layer's input.
+        """
+        config, (num_residual, num_attention) = self.config, SAVED_VECTORS[mode]
+        hidden_size, num_layers = config.hidden_size, config.num_layers
+        if config.qk_norm:  # The norms save their inputs: views in eager mode, or float32 copies under autocast.
+            num_attention += 1 if mode == "compiled" else 2 if precision == "bfloat16" else 0
+        attention_size = (config.num_heads + get_num_kv_heads(config)) * get_head_size(config)
+        per_layer = num_residual * hidden_size + num_attention * attention_size + 3 * config.intermediate_size
+        num_values = 3 * hidden_size + (per_layer + num_layers * hidden_size if recompute else num_layers * per_layer)
+        mask_bytes = 0 if config.document_end is None else num_layers * config.context_length * VALUE_BYTES[precision]
+        is_cpu_bfloat16 = mode == "cpu" and precision == "bfloat16"
+        return num_values * (CPU_BFLOAT16_BYTES if is_cpu_bfloat16 else VALUE_BYTES[precision]) + mask_bytes
+
+    def estimate_forward_bytes(self, batch_size: int, length: int, precision: Precision) -> tuple[float, float]:
+        (residual, intermediate), num_tokens = self._count_vector_bytes(precision), batch_size * length
+        return num_tokens * residual, num_tokens * (2.5 * residual + 3 * intermediate)
+
+    @property
+    def has_fixed_depth(self) -> bool:
+        return self.config.window_blocks is not None
+
+    def has_preset(self, name: str) -> bool:
+        return not name.startswith("speedrun")
+
+
+class SpeedrunFamily(_TransformerFamily[SpeedrunConfig]):
+    """The NanoGPT speedrun model; see `model.speedrun`."""
+
+    def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
+        from llama_c4.model.speedrun.model import build_speedrun
+
+        return build_speedrun(self.config, seed=seed, **options)
+
+    def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
+        from llama_c4.model.speedrun.model import Speedrun
+
+        return Speedrun(self.config, attention="reference", loss="plain", device="meta", dtype=dtype)
+
+    @property
+    def parameter_shapes(self) -> Shapes:
+        return layout.parameter_shapes(self.config)
+
+    @property
+    def num_embedding_parameters(self) -> int:
+        """The elements of the tied token embedding and of the value embeddings."""
+        shapes = self.parameter_shapes
+        return math.prod(shapes["lm_head"]) + math.prod(shapes["value_embeds"])
+
+    @property
+    def flops_per_token(self) -> int:
+        """6 FLOPs for each weight that a token is multiplied with, plus attention to full sliding windows."""
+        return 6 * (layout.matmul_macs_per_token(self.config) + layout.attention_macs_per_token(self.config))
+
+    def estimate_saved_bytes(self, precision: Precision, mode: ExecutionMode, *, recompute: bool) -> float:
+        """Use coefficients that also cover CPUs that emulate bfloat16, and are up to 20% too high for other CPUs."""
+        is_bfloat16 = precision == "bfloat16"
+        num_values = layout.estimate_activations_per_token(self.config, is_bfloat16=is_bfloat16, recompute=recompute)
+        return num_values * PARAMETER_BYTES[precision]
+
+    def estimate_forward_bytes(self, batch_size: int, length: int, precision: Precision) -> tuple[float, float]:
+        residual, intermediate = self._count_vector_bytes(precision)
+        tokens_per_pass = batch_size * layout.choose_subsequence_length(self.config, length)
+        return batch_size * length * residual, tokens_per_pass * (19 * residual + 4 * intermediate)
+
+    def has_preset(self, name: str) -> bool:
+        return name.startswith("speedrun")
+
+
+class CustomFamily(ModelFamily[CustomModelConfig]):
+    """A user's module; see `model.custom`. Without running its code, only its parameter counts are known."""
+
+    has_exact_costs = False
+    can_fuse_head = False
+
+    def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
+        from llama_c4.model.custom import build_custom_model
+
+        return build_custom_model(self.config, seed=seed, device=options["device"], dtype=options["dtype"])
+
+    def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
+        from llama_c4.config.custom_model import bind_model, construct_without_storage
+        from llama_c4.model.custom import CustomModel, cast_module
+
+        return CustomModel(cast_module(construct_without_storage(bind_model(self.config)), dtype), self.config, seed=0)
+
+    @property
+    def parameter_shapes(self) -> Shapes:
+        return {}
+
+    @property
+    def shape_settings(self) -> dict[str, Any]:
+        return {}
+
+    @property
+    def num_parameters(self) -> int:
+        """The count that composition recorded. Raises ConfigError if it did not run the model's code."""
+        if (count := self.config.num_parameters) is None:
+            path = self.config.class_path
+            raise ConfigError(f"model._target_={path}: the config does not record the parameter count.")
+        return count
+
+    @property
+    def num_embedding_parameters(self) -> int:
+        return self.config.num_embedding_parameters or 0
+
+    @property
+    def flops_per_token(self) -> int:
+        """The rule of thumb 6P, which ignores attention, sparsity and weight sharing."""
+        return 6 * self.num_parameters
+
+    def estimate_saved_bytes(self, precision: Precision, mode: ExecutionMode, *, recompute: bool) -> float:
+        return 0
+
+    def estimate_forward_bytes(self, batch_size: int, length: int, precision: Precision) -> tuple[float, float]:
+        return 0, 0
+
+    def describe_shape(self) -> str:
+        return self.config.class_path
+
+    def format_workload(self) -> str:
+        return f"{self.config.class_path} of {self.num_parameters} parameters"
+
+
+_FAMILIES: dict[str, type[ModelFamily[Any]]] = {
+    "llama": LlamaFamily,
+    "speedrun": SpeedrunFamily,
+    "custom": CustomFamily,
+}
+
+
+def get_family(config: ModelConfig) -> ModelFamily[Any]:
+    """Return the family that `model.name` selects, with these settings."""
+    return _FAMILIES[config.name](config)

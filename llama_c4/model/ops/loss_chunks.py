@@ -1,0 +1,28 @@
+"""The chunk sizes of the cross-entropy, and the rule for when to use chunks. Does not import torch."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+CHUNK_ROWS = {"cpu": 512, "cuda": 8192}
+"""Number of tokens (rows of the logit matrix) that the chunked loss processes at a time, by device type."""
+SOFTMAX_ROWS = {"cpu": 64, "cuda": 8192}
+"""Rows per softmax call within a chunk. The CPU value is small, so that the rows stay in cache between operations."""
+MAX_PLAIN_LOGIT_BYTES = 2**30
+"""On CUDA, `runtime.loss=auto` selects the plain (unchunked) loss if the full float32 logits fit in this many bytes."""
+
+
+def choose_loss(
+    *, device_type: str, micro_batch_size: int, context_length: int, vocab_size: int
+) -> Literal["plain", "chunked"]:
+    """Choose the cross-entropy implementation for `runtime.loss=auto`. See docs/performance.md for measurements.
+
+    On CPU, the chunked loss is used whenever there is more than one chunk. If the allocator keeps freed memory instead
+    of returning it to the OS, the chunked loss is as fast as the plain loss and halves the peak memory of the 20m
+    preset. On other devices, the plain loss is used if the full logits fit in 1 GiB. That rule is based only on memory;
+    speed was not measured.
+    """
+    rows = micro_batch_size * context_length
+    if device_type == "cpu":
+        return "chunked" if rows > CHUNK_ROWS["cpu"] else "plain"
+    return "chunked" if rows * vocab_size * 4 > MAX_PLAIN_LOGIT_BYTES else "plain"
