@@ -93,7 +93,7 @@ def _recompute_micro_batch_loss(
 def _recompute_training_sample_loss(
     run_dir: Path, update: int, evaluation: EvaluationConfig, cache: TokenCache, model: LanguageModel, runtime: Runtime
 ) -> LossComparison | None:
-    rows = [row for row in read_run(run_dir).of_kind("training_sample") if row["update"] == update]
+    rows = [row for row in read_run(run_dir).get_records("training_sample") if row["update"] == update]
     if not rows or evaluation.sampled_train_tokens is None:
         return None
     eager_runtime = replace(runtime, compile_mode=None)

@@ -41,7 +41,7 @@ def run(args: Namespace) -> int:
 
     check_format(args)
     paths = [resolve_run_path(arg) for arg in args.rest]
-    result = estimate_optima(load_study(args, paths, over=args.over), args.over, tie=args.tie)
+    result = estimate_optima(load_study(args, paths, over=args.over), args.over, equivalence_margin=args.tie)
     for warning in result.warnings:
         logger.warning(warning)
     if args.format:

@@ -75,7 +75,7 @@ def _print_predictions(
     from llama_c4.studies.scaling.records import CAVEAT, format_scores, has_started, score_to_json, write_record
 
     targets = parse_targets(args.predict, observations)
-    predictions = predict_all(observations, targets, noise=args.noise)
+    predictions = predict_all(observations, targets, known_sd=args.noise)
     if all(prediction.loss is None and prediction.lr is None for prediction in predictions):
         raise DataError(f"--predict {' '.join(args.predict)}: {predictions[0].reason}.")
     if args.record:
@@ -97,7 +97,7 @@ def _print_scores(args: Namespace, paths: Sequence[Path], observations: Sequence
     from llama_c4.studies.scaling.prediction import back_test, predict
     from llama_c4.studies.scaling.records import read_records
 
-    scores = back_test(observations, noise=args.noise)
+    scores = back_test(observations, known_sd=args.noise)
     records = [record for path in paths for record in read_records(path, observations)]
     if args.json:
         result = {"predictions": list(map(output.score_to_json, scores)), "records": output.records_to_json(records)}

@@ -1,7 +1,7 @@
 """Compute the results of `llama-c4 compare`, which tests loss differences between configurations across seeds.
 
-In names, `recipe` means a configuration apart from its seeds, and `noise` means seed variance. A run has "failed" if
-its loss is not finite.
+In names, `recipe` means a configuration apart from its seeds, and `seed_variance` means seed variance. A run has
+"failed" if its loss is not finite.
 
 Read the run folders that `llama-c4 compare` is given as one study, rejecting losses that are not comparable.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean, median
@@ -25,6 +25,7 @@ from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import describe_methods, format_list
 from llama_c4.studies.diagnostics import format_seed
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.evaluations import get_results_folder, select_cache_losses
 from llama_c4.studies.results.final_losses import (
     GetLoss,
@@ -37,7 +38,7 @@ from llama_c4.studies.results.final_losses import (
 from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_folder, read_run
 from llama_c4.studies.results.sources import get_seeds
 from llama_c4.studies.stats.multiple_comparisons import Contrast, order_by_mean
-from llama_c4.studies.stats.sampling_error import EvaluationNoise, add_evaluation_noise, estimate_evaluation_noise
+from llama_c4.studies.stats.sampling_error import SamplingError, add_sampling_error, estimate_sampling_error
 from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, pairing_gain
 from llama_c4.studies.study import Study
@@ -48,11 +49,11 @@ class Comparison:
     """The comparison of every configuration of a study with a reference configuration.
 
     Attributes:
-        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
+        equivalence_margin: Smaller loss differences are negligible. In nats per token.
     """
 
     study: Study
-    tie: float = DEFAULT_TIE_MARGIN
+    equivalence_margin: float = DEFAULT_TIE_MARGIN
 
     @cached_property
     def recipes(self) -> dict[str, Recipe]:
@@ -80,9 +81,9 @@ class Comparison:
         return {name: test for name, test in tests.items() if test}
 
     @property
-    def noise(self) -> SeedVariance | None:
+    def seed_variance(self) -> SeedVariance | None:
         """The variance estimate used in the tests; None if a test of two configurations uses only their runs."""
-        return self.study.external_noise if len(self.recipes) == 2 else self.study.finished_runs_noise
+        return self.study.external_variance if len(self.recipes) == 2 else self.study.finished_runs_variance
 
     def is_complete(self, name: str) -> bool:
         """Check that neither a configuration nor the reference has failed runs."""
@@ -103,14 +104,14 @@ class Comparison:
 
 def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
     """Convert a comparison to JSON values at full precision."""
-    study, noise = comparison.study, comparison.noise
+    study, seed_variance = comparison.study, comparison.seed_variance
     result: dict[str, Any] = {
         "measured": study.source,
-        "tie": comparison.tie,
+        "tie": comparison.equivalence_margin,
         "reference": comparison.reference,
         "recipes": [],
         "warnings": study.warnings,
-        "noise": None if noise is None else nonfinite_to_none(asdict(noise)),
+        "noise": None if seed_variance is None else nonfinite_to_none(to_json(seed_variance)),
         "methods": describe_methods(comparison.contrasts.values()),
     }
     for name in comparison.recipes:
@@ -121,7 +122,7 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
         if not study.is_mean:
             row["losses"] = nonfinite_to_none({format_seed(seed): loss for seed, loss in runs.items()})
         if len(study.losses) > 2 and entry is not None and entry.may_be_best is not None:
-            interval = None if entry.behind_low is None else [entry.behind_low, entry.behind_high]
+            interval = None if entry.gap_low is None else [entry.gap_low, entry.gap_high]
             row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
         if name in comparison.contrasts:
             # Use a separate key if runs failed, so that scripts reading `difference` cannot pick an unstable config.
@@ -134,14 +135,17 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
 def _contrast_to_json(comparison: Comparison, name: str) -> dict[str, Any]:
     study, contrast = comparison.study, comparison.contrasts[name]
     diff = contrast.difference
-    values = asdict(diff) | {"t": diff.t, "p": contrast.p, "interval": list(contrast.interval)}
+    values = to_json(diff) | {"t": diff.t, "p": contrast.p, "interval": list(contrast.interval)}
     if len(study.losses) == 2:
         values["correlation"], values["pairing_gain"] = pairing_gain(*study.samples.values())
-        values |= {"could_show": diff.detectable_effect, "seeds_for_tie": diff.required_seeds(comparison.tie)}
+        values |= {
+            "could_show": diff.detectable_effect,
+            "seeds_for_tie": diff.required_seeds(comparison.equivalence_margin),
+        }
         values["interval_on_other_text"] = (
-            None if study.evaluation_noise is None else list(add_evaluation_noise(diff, study.evaluation_noise))
+            None if study.sampling_error is None else list(add_sampling_error(diff, study.sampling_error))
         )
-    return nonfinite_to_none(values | {"verdict": contrast.verdict(comparison.tie)})
+    return nonfinite_to_none(values | {"verdict": contrast.verdict(comparison.equivalence_margin)})
 
 
 _SUBSET_KEYS = (
@@ -188,17 +192,19 @@ def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cach
     study = replace(study, notes=[*skipped, *study.notes, *_describe_repeated_seeds(study.recipes, get_loss)])
     if is_subset:
         return replace(study, source="validation subset")
-    study = replace(study, evaluation_noise=_read_evaluation_noise(study.recipes, cache))
+    study = replace(study, sampling_error=_read_sampling_error(study.recipes, cache))
     if cache is not None:
         return replace(study, source=f"{study.source} of {cache.path}")
     if any(len(recipe.losses) > 1 for recipe in study.recipes):
         return study
-    return replace(study, borrowed_noise=_estimate_noise_from_siblings(paths, study), noise_source="the same folder")
+    return replace(
+        study, borrowed_variance=_estimate_variance_from_siblings(paths, study), variance_source="the same folder"
+    )
 
 
 def _split_by_folder(paths: Sequence[Path], groups: Sequence[Sequence[RunSummary]], get_loss: GetLoss) -> list[Recipe]:
     """Make each folder a recipe if a seed occurs in several of them; otherwise return no recipes."""
-    if max(Counter(seed for group in groups for seed in {run.draw for run in group}).values()) == 1:
+    if max(Counter(seed for group in groups for seed in {run.pairing_seed for run in group}).values()) == 1:
         return []
     names = [str(path) + " again" * paths[:index].count(path) for index, path in enumerate(paths)]
     return [Recipe.from_runs(name, group, get_loss) for name, group in zip(names, groups, strict=True) if group]
@@ -209,20 +215,20 @@ def _describe_repeated_seeds(recipes: Sequence[Recipe], get_loss: GetLoss) -> li
     for recipe in recipes:
         losses: dict[tuple[Hashable, Hashable], set[float | None]] = {}
         for run in recipe.runs:
-            losses.setdefault((run.draw, get_seeds(run.settings)), set()).add(get_loss(run))
+            losses.setdefault((run.pairing_seed, get_seeds(run.settings)), set()).add(get_loss(run))
         if repeated := ", ".join(format_seed(seed) for (seed, _), values in losses.items() if len(values) > 1):
             warnings.append(f"{recipe.label} has runs with different losses for seed {repeated}; using the first")
     return warnings
 
 
-def _estimate_noise_from_siblings(paths: Sequence[Path], study: Study) -> SeedVariance | None:
+def _estimate_variance_from_siblings(paths: Sequence[Path], study: Study) -> SeedVariance | None:
     """Estimate the variance from sibling run folders whose losses are near the study's best."""
     if not study.ranking:
         return None
     folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
     siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
     sibling_runs = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
-    return Study(find_recipes_near(study.ranking[0].loss, [study.runs[0], *sibling_runs])).noise
+    return Study(find_recipes_near(study.ranking[0].loss, [study.runs[0], *sibling_runs])).seed_variance
 
 
 def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
@@ -237,7 +243,7 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
         )
 
 
-def _read_evaluation_noise(recipes: Sequence[Recipe], cache: TokenCache | None) -> EvaluationNoise | None:
+def _read_sampling_error(recipes: Sequence[Recipe], cache: TokenCache | None) -> SamplingError | None:
     """Estimate the sampling error of the validation text, if there are two recipes and all runs store their sums."""
 
     def locate(run: RunSummary) -> Path:
@@ -247,7 +253,7 @@ def _read_evaluation_noise(recipes: Sequence[Recipe], cache: TokenCache | None) 
         return None
     sums = [[read_validation_sums(locate(run), run.update or 0) for run in recipe.runs] for recipe in recipes]
     a, b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
-    return estimate_evaluation_noise(a, b) if len(a) + len(b) == sum(map(len, sums)) else None
+    return estimate_sampling_error(a, b) if len(a) + len(b) == sum(map(len, sums)) else None
 
 
 def _has_only_subset_losses(runs: Sequence[RunSummary]) -> bool:

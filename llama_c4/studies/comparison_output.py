@@ -20,21 +20,21 @@ from llama_c4.studies.descriptions import (
     advise_seeds,
     build_contrast_cells,
     describe_methods,
-    describe_noise,
     describe_power,
+    describe_variance,
     drop_redundant_columns,
     format_interval,
     format_test,
 )
 from llama_c4.studies.diagnostics import find_outliers, format_seed
 from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.stats.sampling_error import add_evaluation_noise
+from llama_c4.studies.stats.multiple_comparisons import Verdict
+from llama_c4.studies.stats.sampling_error import add_sampling_error
 from llama_c4.studies.stats.t_tests import Difference, pairing_gain
 from llama_c4.studies.table_formats import Cell, Number, Table, render_table
 
 Facts = Iterator[tuple[str, str]]
 """(label, text) rows of the report."""
-_VERDICT_LABELS = {"shown": "significant", "equal": "equivalent", "undecided": "inconclusive"}
 _NO_VARIANCE = (
     "no test: the variance across seeds is unknown. Add seeds, such as runtime.seed=43,44, or pass a known sd with "
     "--noise"
@@ -54,13 +54,13 @@ def build_table(comparison: Comparison) -> Table:
         result = "reference" if name == reference else "worse (one run, no CI)" if name in worse else "not tested"
         if contrast is not None:
             diff = contrast.difference.mean
-            result = _VERDICT_LABELS[contrast.verdict(comparison.tie)] + _format_caveats(comparison, name)
+            result = contrast.verdict(comparison.equivalence_margin).name.lower() + _format_caveats(comparison, name)
         counts = [Number(count, "d"), Number(comparison.count_failed(name), "d")]
         numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
         rows.append([name, *counts, *numbers, *build_contrast_cells(contrast), result])
     caption = (
         f"Mean and sd of the final loss over n finished runs, in nats per token; differences from {reference}; "
-        f"equivalence margin {comparison.tie:g}. {describe_methods(comparison.contrasts.values())}"
+        f"equivalence margin {comparison.equivalence_margin:g}. {describe_methods(comparison.contrasts.values())}"
     )
     header = ["recipe", "n", "failed", "mean", "sd", "difference", *TEST_COLUMNS, "result"]
     return Table(header, rows, [caption, *(f"Warning: {warning}" for warning in comparison.study.warnings)])
@@ -107,25 +107,26 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
         yield "difference", f"{gap:+.4f}{_format_caveats(comparison, b)}"
         yield "result", _NO_VARIANCE
         return
-    diff, verdict = contrast.difference, contrast.verdict(comparison.tie)
+    diff, verdict = contrast.difference, contrast.verdict(comparison.equivalence_margin)
     yield from _describe_seed_variance(comparison)
     yield "pairs", _describe_pairing(comparison, diff)
     yield "difference", f"{diff.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
     yield "test", format_test(contrast)
-    if study.evaluation_noise is not None:
-        interval = format_interval(add_evaluation_noise(diff, study.evaluation_noise))
+    if study.sampling_error is not None:
+        interval = format_interval(add_sampling_error(diff, study.sampling_error))
         yield "with eval noise", f"95% CI {interval}, including the sampling error of the validation text"
     elif _describe_shared_state(study.runs) and comparison.is_complete(b):
         yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
     if math.isfinite(correlation := pairing_gain(losses[a], losses[b])[0]):
         yield "correlation", f"{correlation:.2f} across {len(losses[a].keys() & losses[b].keys())} shared seeds"
     yield "detectable effect", f"{diff.detectable_effect:.4f} at 80% power"
+    margin = comparison.equivalence_margin
     result = {
-        "shown": f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
-        "equal": f"equivalent within {comparison.tie:g} (TOST)",
-        "undecided": f"inconclusive: neither significant nor equivalent within {comparison.tie:g}",
+        Verdict.SIGNIFICANT: f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
+        Verdict.EQUIVALENT: f"equivalent within {margin:g} (TOST)",
+        Verdict.INCONCLUSIVE: f"inconclusive: neither significant nor equivalent within {margin:g}",
     }[verdict]
-    if diff.error == 0:
+    if diff.standard_error == 0:
         result = "identical losses for every shared seed: the difference is exactly 0"
     yield "result", result + _format_caveats(comparison, b)
     yield from _advise(comparison, b)
@@ -158,17 +159,17 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
 def _advise(comparison: Comparison, name: str) -> Facts:
     """Yield the number of seeds that would settle an inconclusive test, unless an outlier needs inspection first."""
     study, pair, contrast = comparison.study, (comparison.reference, name), comparison.contrasts.get(name)
-    if contrast is None or contrast.verdict(comparison.tie) != "undecided":
+    if contrast is None or contrast.verdict(comparison.equivalence_margin) != Verdict.INCONCLUSIVE:
         return
-    if study.is_mean or find_outliers(study.samples, study.noise).keys().isdisjoint(pair):
+    if study.is_mean or find_outliers(study.samples, study.seed_variance).keys().isdisjoint(pair):
         num_seeds = min(len(study.samples[recipe]) for recipe in pair)
         scope = "for the best two, " if len(study.losses) > 2 else ""
-        yield "next", scope + advise_seeds(contrast.difference, num_seeds, comparison.tie)
+        yield "next", scope + advise_seeds(contrast.difference, num_seeds, comparison.equivalence_margin)
 
 
 def _describe_seed_variance(comparison: Comparison) -> Facts:
-    if comparison.noise is not None:
-        yield "sd across seeds", describe_noise(comparison.noise, comparison.study.noise_source)
+    if comparison.seed_variance is not None:
+        yield "sd across seeds", describe_variance(comparison.seed_variance, comparison.study.variance_source)
 
 
 def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
@@ -177,13 +178,13 @@ def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
     seeds = [format_seed(seed) for seed in a if seed in b]
     if not seeds:
         return f"none: {'only means are known' if study.is_mean else 'no seed in common'}"
-    if not diff.pairs:
+    if not diff.num_pairs:
         return (
             f"not used ({format_count(len(seeds), 'shared seed')}): all {len(a) + len(b):,} runs are compared unpaired"
         )
     seed_list = " ".join(seeds[:10]) + (" …" if len(seeds) > 10 else "")
-    text = f"{diff.pairs} (seeds {seed_list}): {_describe_shared_state(study.runs) or 'matched by seed label'}"
-    unmatched = len(a) + len(b) - 2 * diff.pairs
+    text = f"{diff.num_pairs} (seeds {seed_list}): {_describe_shared_state(study.runs) or 'matched by seed label'}"
+    unmatched = len(a) + len(b) - 2 * diff.num_pairs
     return f"{text}; --unpaired also uses the {format_count(unmatched, 'unmatched run')}" if unmatched else text
 
 
@@ -198,8 +199,8 @@ def _describe_shared_state(runs: Sequence[RunSummary]) -> str:
         states = [_select_state_settings(run) for run in runs]
 
     def describe(key: str) -> str:
-        variants = {(run.draw, repr(state[key])) for run, state in zip(runs, states, strict=True)}
-        return "same" if len(variants) == len({run.draw for run in runs}) else "different"
+        variants = {(run.pairing_seed, repr(state[key])) for run, state in zip(runs, states, strict=True)}
+        return "same" if len(variants) == len({run.pairing_seed for run in runs}) else "different"
 
     data = "data order" if has_digests else "data settings"
     return f"{describe('initial_weights')} initial weights, {describe('blocks')} {data}"
@@ -219,7 +220,7 @@ def _select_state_settings(run: RunSummary) -> dict[str, Any]:
 def _format_caveats(comparison: Comparison, name: str) -> str:
     """Format the caveats of a result that does not use all runs; empty if it uses them all."""
     caveats = [] if comparison.is_complete(name) else ["finished runs only"]
-    if (contrast := comparison.contrasts.get(name)) and (pairs := contrast.difference.pairs):
+    if (contrast := comparison.contrasts.get(name)) and (pairs := contrast.difference.num_pairs):
         has_unmatched = pairs < max(len(comparison.study.samples[recipe]) for recipe in (name, comparison.reference))
         caveats += [f"{pairs} shared seeds only"] if has_unmatched else []
     return f" ({', '.join(caveats)})" if caveats else ""

@@ -15,7 +15,7 @@ from llama_c4.config import formatting
 from llama_c4.config.formatting import format_count
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.results.run_summary import SEED_KEY
-from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.stats.seed_variance import SeedVariance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, max_sd_for_significance
 from llama_c4.studies.study import RankingEntry, Study
@@ -31,11 +31,9 @@ def format_interval(interval: tuple[float, float] | None, spec: str = "+.4f") ->
 
 def format_test(contrast: Contrast) -> str:
     """Format a test for a sentence: `paired t-test, t(2) = 25.71, p = 0.0015`."""
-    diff = contrast.difference
-    statistic = "z" if math.isinf(diff.freedom) else f"t({round(diff.freedom, 1):g})"
-    return (
-        f"{diff.test}, {statistic} = {diff.t:.2f}, {'adjusted ' if contrast.recipes > 2 else ''}{format_p(contrast.p)}"
-    )
+    diff, adjusted = contrast.difference, "adjusted " if contrast.num_recipes > 2 else ""
+    statistic = "z" if math.isinf(diff.df) else f"t({round(diff.df, 1):g})"
+    return f"{diff.test}, {statistic} = {diff.t:.2f}, {adjusted}{format_p(contrast.p)}"
 
 
 def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
@@ -44,7 +42,7 @@ def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
         return [""] * len(TEST_COLUMNS)
     diff = contrast.difference
     bounds = [Number(end, "+.4f") for end in contrast.interval]
-    return [*bounds, Number(diff.t, ".2f"), Number(diff.freedom, ".1f"), Number(contrast.p, "p"), diff.test]
+    return [*bounds, Number(diff.t, ".2f"), Number(diff.df, ".1f"), Number(contrast.p, "p"), diff.test]
 
 
 def drop_redundant_columns(table: Table) -> Table:
@@ -65,11 +63,11 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
     if not contrasts:
         return "No significance test was possible."
     tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))
-    num_configs = max(contrast.recipes for contrast in contrasts)
+    num_recipes = max(contrast.num_recipes for contrast in contrasts)
     text = f"Final losses were compared by a two-sided {tests}, assuming independent seeds and normal errors."
-    if num_configs > 2:
-        text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {num_configs:,} recipes."
-    if "moderated" in tests and num_configs > 2:
+    if num_recipes > 2:
+        text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {num_recipes:,} recipes."
+    if "moderated" in tests and num_recipes > 2:
         return (
             f"{text} Small variances were shrunk towards the variance of the best recipes. If variances or "
             "correlations differ widely, the family-wise error rate exceeds 5% (7% in simulations with 3 seeds)."
@@ -84,18 +82,18 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
     return text
 
 
-def describe_noise(seed_variance: SeedVariance, source: str = "") -> str:
+def describe_variance(seed_variance: SeedVariance, source: str = "") -> str:
     """Format the standard deviation across seeds and how it was estimated.
 
     `source` names the runs that it comes from, such as `stage 20m`.
     """
-    if math.isinf(seed_variance.spread_freedom):
-        return f"{seed_variance.spread:.4f} (as given)"
-    estimator = "median-based" if seed_variance.is_moderated and seed_variance.recipes > 2 else "pooled"
-    origin = format_count(seed_variance.recipes, "recipe") + (source and f" of {source}")
-    text = f"{seed_variance.spread:.4f} ({estimator}, from {origin}, df = {seed_variance.spread_freedom:g})"
+    if math.isinf(seed_variance.df):
+        return f"{seed_variance.sd:.4f} (as given)"
+    estimator = "median-based" if seed_variance.is_moderated and seed_variance.num_recipes > 2 else "pooled"
+    origin = format_count(seed_variance.num_recipes, "recipe") + (source and f" of {source}")
+    text = f"{seed_variance.sd:.4f} ({estimator}, from {origin}, df = {seed_variance.df:g})"
     return (
-        f"{text}; the seed explains {seed_variance.share:.0%} of the variance"
+        f"{text}; the seed explains {seed_variance.seed_fraction:.0%} of the variance"
         if seed_variance.has_seed_effect
         else text
     )
@@ -136,16 +134,16 @@ def format_loss_with_ci(entry: RankingEntry | None, *, digits: int = 4) -> str:
     """Format the mean loss and its CI half-width: `3.5644 ± 0.0041`."""
     if entry is None:
         return formatting.MISSING_VALUE_TEXT
-    return f"{entry.loss:.{digits}f}" + ("" if entry.reach is None else f" ± {entry.reach:.4f}")
+    return f"{entry.loss:.{digits}f}" + ("" if entry.half_width is None else f" ± {entry.half_width:.4f}")
 
 
 def format_gap_to_best(entry: RankingEntry | None) -> str:
     """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
-    if entry is None or not entry.behind:
+    if entry is None or not entry.gap:
         return formatting.MISSING_VALUE_TEXT
-    if entry.behind_low is None or entry.behind_high is None or entry.p is None:
-        return f"{entry.behind:+.4f}"
-    return f"{entry.behind:+.4f} {format_interval((entry.behind_low, entry.behind_high))}, {format_p(entry.p)}"
+    if entry.gap_low is None or entry.gap_high is None or entry.p is None:
+        return f"{entry.gap:+.4f}"
+    return f"{entry.gap:+.4f} {format_interval((entry.gap_low, entry.gap_high))}, {format_p(entry.p)}"
 
 
 def format_list(names: Sequence[str]) -> str:
@@ -159,13 +157,13 @@ def summarize_ranking(study: Study) -> list[str]:
     if len(study.ranking) < 2:
         return []
     best, second = study.ranking[:2]
-    if study.noise is None:
+    if study.seed_variance is None:
         last = max((seed for runs in study.losses.values() for seed in runs if isinstance(seed, int)), default=0)
-        largest_sd = max_sd_for_significance(second.behind, best.seeds, second.seeds)
+        largest_sd = max_sd_for_significance(second.gap, best.num_seeds, second.num_seeds)
         return [
             "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
             f"with {SEED_KEY}={last + 1},{last + 2}.",
-            f"{best.recipe} is {second.behind:.4f} lower than the next, which would be significant if the sd across "
+            f"{best.recipe} is {second.gap:.4f} lower than the next, which would be significant if the sd across "
             f"seeds were known to be less than {largest_sd:.4f}.",
         ]
     sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
@@ -183,9 +181,9 @@ def advise_on_contender(study: Study) -> str:
     """Recommend how to decide between the best configuration and the next best that is not significantly worse."""
     best, contender = study.ranking[0].recipe, study.contenders[0]
     contrast = study.contrasts.get(contender)
-    if contrast is None or find_outliers(study.samples, study.noise).keys() & {best, contender}:
+    if contrast is None or find_outliers(study.samples, study.seed_variance).keys() & {best, contender}:
         return "inspect the runs with outlying or identical losses before adding seeds"
-    if study.verdict(contender, "relevance") == "equal":
+    if study.verdict(contender, "relevance") == Verdict.EQUIVALENT:
         return f"choose either: they are equivalent within {DEFAULT_TIE_MARGIN:g}"
     return advise_seeds(
         contrast.difference, min(len(study.samples[best]), len(study.samples[contender])), DEFAULT_TIE_MARGIN
@@ -194,5 +192,5 @@ def advise_on_contender(study: Study) -> str:
 
 def format_seed_variance(study: Study) -> str:
     """State the standard deviation across seeds, which must be known, and its origin."""
-    assert study.noise is not None
-    return f"The sd across seeds is {describe_noise(study.noise, study.noise_source)}."
+    assert study.seed_variance is not None
+    return f"The sd across seeds is {describe_variance(study.seed_variance, study.variance_source)}."

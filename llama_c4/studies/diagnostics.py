@@ -62,10 +62,10 @@ def find_outliers(losses: Losses, seed_variance: SeedVariance | None) -> dict[st
         shared_variance = Variance(squares / (total_df - 1), total_df - 1)
         if center > cutoff:
             shared_variance = other_variance  # configurations far from the best often vary much more
-        elif seed_variance is not None and seed_variance.recipes > 2:
+        elif seed_variance is not None and seed_variance.num_recipes > 2:
             # Unstable configurations would inflate a pooled variance and mask the outlier, so use the median variance.
             # A median is about half as efficient as a mean, hence half the degrees of freedom.
-            shared_variance = Variance(seed_variance.spread**2, seed_variance.spread_freedom / 2)
+            shared_variance = Variance(seed_variance.sd**2, seed_variance.df / 2)
         variance = max(other_variance.value, shared_variance.value, infer_rounding_step(runs.values()) ** 2 / 12)
         t = (runs[suspect] - fmean(other_losses)) / math.sqrt(variance * (1 + 1 / len(other_losses)))
         if t_tail(t, shared_variance.df) * (total_df + len(losses)) < PRETEST_LEVEL:
@@ -95,7 +95,7 @@ def check_losses(losses: Losses, seed_variance: SeedVariance | None, *, is_mean:
         if len(messages) > MAX_WARNINGS:
             warnings.append(f"other recipes with {problem}: {len(messages) - MAX_WARNINGS:,}")
     step = infer_rounding_step(loss for runs in finite.values() for loss in runs.values())
-    if finite and seed_variance is not None and step > seed_variance.spread:
+    if finite and seed_variance is not None and step > seed_variance.sd:
         warnings.append(
             f"losses appear rounded to {step:g}, more than the sd across seeds, so differences can be off by {step:g} "
             "beyond their CI. Use more decimals"
@@ -131,9 +131,9 @@ def _check_outliers(losses: Losses, seed_variance: SeedVariance | None) -> Itera
 
 
 def _check_given_sd(losses: Losses, given: SeedVariance | None) -> Iterator[str]:
-    if given is None or math.isfinite(given.spread_freedom):  # `--noise` has infinite degrees of freedom
+    if given is None or math.isfinite(given.df):  # `--noise` has infinite degrees of freedom
         return
     for name, runs in losses.items():
         value, df = sample_variance(runs.values())
-        if df and f_tail(value / given.spread**2, df, math.inf) * len(losses) < PRETEST_LEVEL:
-            yield f"{name}: its sd {math.sqrt(value):.4f} contradicts --noise={given.spread:g}, so its CI is too narrow"
+        if df and f_tail(value / given.sd**2, df, math.inf) * len(losses) < PRETEST_LEVEL:
+            yield f"{name}: its sd {math.sqrt(value):.4f} contradicts --noise={given.sd:g}, so its CI is too narrow"

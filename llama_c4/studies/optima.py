@@ -1,7 +1,7 @@
 """Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep.
 
 A response is the loss as a function of that hyperparameter. In names, `recipe` means a configuration apart from its
-seeds, and `noise` means seed variance.
+seeds, and `seed_variance` means seed variance.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Optimum:
         losses: Value → seed → loss, sorted by value.
         scale: The axis of the fit, such as logarithmic.
         fit: The estimated optimum; None if every value has a diverged run.
-        noise: The variance across seeds at this model size; None if it is unknown.
+        seed_variance: The variance across seeds at this model size; None if it is unknown.
         off_axis: For each value that `scale` cannot transform, such as 0 or a beta of 1, its loss minus the best
             value's loss; None if the difference has no confidence interval.
         runs: The runs of the best value; empty if the losses come from a table.
@@ -70,7 +70,7 @@ class Optimum:
     label: str
     losses: LossesByValue
     scale: Scale
-    noise: SeedVariance | None
+    seed_variance: SeedVariance | None
     fit: OptimumFit | None
     off_axis: Mapping[float, Contrast | None]
     runs: Sequence[RunSummary]
@@ -115,25 +115,25 @@ class Optima:
     """All responses to one hyperparameter.
 
     Attributes:
-        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
+        equivalence_margin: Smaller loss differences are negligible. In nats per token.
         size_scaling: How the optimum scales with model size, if the responses differ only in model size.
         warnings: Messages that name skipped configurations and suspicious runs.
     """
 
     key: str
-    tie: float
+    equivalence_margin: float
     responses: Sequence[Optimum]
     size_scaling: Transfer | None = None
     warnings: Sequence[str] = ()
 
 
-def estimate_optima(study: Study, key: str, *, tie: float = DEFAULT_TIE_MARGIN) -> Optima:
+def estimate_optima(study: Study, key: str, *, equivalence_margin: float = DEFAULT_TIE_MARGIN) -> Optima:
     """Estimate the optima of a hyperparameter. Each model size has its own estimate of the seed variance.
 
     Args:
         study: The runs of a sweep, or a table whose labels contain their settings, such as `lr=0.004 beta2=0.99`.
         key: The hyperparameter's dotted key, as it is typed or stored.
-        tie: Equivalence margin, in nats per token.
+        equivalence_margin: In nats per token.
 
     Raises:
         DataError: No two recipes differ only in the hyperparameter, or a table spells one recipe in two ways.
@@ -158,7 +158,7 @@ def estimate_optima(study: Study, key: str, *, tie: float = DEFAULT_TIE_MARGIN) 
     settings = [_drop_setting(next(iter(group.values())).settings, key) for group in swept]
     labels = build_run_labels(settings) if study.runs else map(join_label, settings)
     responses = [
-        _estimate(key, label, group, studies[_identify_size(group, key)], tie)
+        _estimate(key, label, group, studies[_identify_size(group, key)], equivalence_margin)
         for label, group in zip(labels, swept, strict=True)
     ]
     used = {recipe.label for group in swept for recipe in group.values()}
@@ -166,7 +166,7 @@ def estimate_optima(study: Study, key: str, *, tie: float = DEFAULT_TIE_MARGIN) 
     if unused := [escape_control_characters(recipe.label) for recipe in recipes if recipe.label not in used]:
         count = format_count(len(unused), "recipe")
         warnings.append(f"skipped {count} outside any sweep over numeric values of {key}: {format_list(unused)}")
-    return Optima(key, tie, responses, _fit_size_scaling(key, responses), warnings)
+    return Optima(key, equivalence_margin, responses, _fit_size_scaling(key, responses), warnings)
 
 
 def _get_value(recipe: Recipe, key: str) -> float | None:
@@ -235,25 +235,30 @@ def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[
     warnings = []
     for optimum in responses:
         losses = {f"{optimum.label} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
-        warnings += check_losses(select_non_diverged_recipes(losses), optimum.noise, is_mean=is_mean)
+        warnings += check_losses(select_non_diverged_recipes(losses), optimum.seed_variance, is_mean=is_mean)
     return list(dict.fromkeys(warnings))
 
 
-def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study, tie: float) -> Optimum:
+def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study, equivalence_margin: float) -> Optimum:
     losses, scale = {value: series[value].losses for value in sorted(series)}, _choose_scale(key, series)
-    noise = study.stated_noise if study.is_mean else study.noise
-    fit = fit_optimum({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    seed_variance = study.stated_variance if study.is_mean else study.seed_variance
+    fit = fit_optimum(
+        {value: runs for value, runs in losses.items() if value in scale},
+        seed_variance,
+        equivalence_margin=equivalence_margin,
+        scale=scale,
+    )
     if fit is None:
-        return Optimum(key, label, losses, scale, noise, None, {}, ())
+        return Optimum(key, label, losses, scale, seed_variance, None, {}, ())
     best = series[fit.best]
     off_axis = {
         value: study.contrast(best.label, series[value].label)
-        if noise and all(map(math.isfinite, runs.values()))
+        if seed_variance and all(map(math.isfinite, runs.values()))
         else None
         for value, runs in losses.items()
         if value not in scale
     }
-    return Optimum(key, label, losses, scale, noise, fit, off_axis, best.runs)
+    return Optimum(key, label, losses, scale, seed_variance, fit, off_axis, best.runs)
 
 
 def suggest_next_sweep(optimum: Optimum) -> str:
@@ -268,7 +273,7 @@ def suggest_next_sweep(optimum: Optimum) -> str:
         return ""
     values = optimum.values_outside or optimum.values_between
     is_flat = optimum.fit.interval == (None, None) and optimum.fit.minimum is None
-    if not optimum.values_outside and (optimum.noise is None or is_flat):
+    if not optimum.values_outside and (optimum.seed_variance is None or is_flat):
         values, seeds = list(optimum.losses), [seeds[-1] + step for step in range(1, 1 + _EXTRA_SEEDS)]
     if not values:
         return ""

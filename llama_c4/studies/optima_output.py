@@ -1,12 +1,11 @@
 """Format the hyperparameter optima of `llama-c4 response` as text, a result table or JSON.
 
-A response is the loss as a function of the hyperparameter. In field names, `noise` is the seed variance, `spread` its
-standard deviation, and `freedom` its degrees of freedom.
+A response is the loss as a function of the hyperparameter. In field names, `seed_variance` is the seed variance,
+`spread` its standard deviation, and `freedom` its degrees of freedom.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from statistics import fmean
 from typing import Any
@@ -15,6 +14,7 @@ from llama_c4.config import formatting
 from llama_c4.config.formatting import align_columns, format_count
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import format_interval, format_test
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.optima import Optima, Optimum, suggest_next_sweep
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.optimum_fit import LACK_OF_FIT, POWER_LAW_SD, Bounds, Transfer
@@ -26,12 +26,12 @@ def format_optima(optima: Optima) -> str:
     """Format one section per combination of the other settings, followed by the methods."""
     sections = [f"{optima.key}: {format_count(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
     for optimum in optima.responses:
-        rows = [(f"  {label}", text) for label, text in _describe_optimum(optimum, optima.tie)]
+        rows = [(f"  {label}", text) for label, text in _describe_optimum(optimum, optima.equivalence_margin)]
         sections.append(
             "\n".join(filter(None, [formatting.escape_control_characters(optimum.label), align_columns(rows)]))
         )
     if optima.size_scaling:
-        sections.append(align_columns(_describe_transfer(optima.size_scaling, optima.tie)))
+        sections.append(align_columns(_describe_transfer(optima.size_scaling, optima.equivalence_margin)))
     return "\n\n".join(filter(None, [*sections, "\n".join(_describe_fit_methods(optima))]))
 
 
@@ -47,7 +47,7 @@ def format_optimum(optimum: Optimum) -> str:
     if low is None and high is None:
         return f"inconclusive from {tested[0]} to {tested[-1]}; {best}"
     if low is not None and high is not None:
-        return f"between {low} and {high}; {best}" if optimum.noise else f"unknown; {best}"
+        return f"between {low} and {high}; {best}" if optimum.seed_variance else f"unknown; {best}"
     edge, side = (tested[0], f"below {high}") if low is None else (tested[-1], f"above {low}")
     return (
         f"{side}: the loss is still decreasing at {edge}"
@@ -64,7 +64,7 @@ def tabulate_optima(optima: Optima) -> Table:
         [*_describe_fit_methods(optima), "An empty CI limit is unknown or beyond the tested values."],
     )
     for optimum in optima.responses:
-        fit, seed_variance = optimum.fit, optimum.noise
+        fit, seed_variance = optimum.fit, optimum.seed_variance
         minimum = fit.minimum if fit else None
         interval = fit.interval if fit and seed_variance else (None, None)
         values = [fit.best if fit else None, minimum.optimum if minimum else None, *interval]
@@ -73,19 +73,21 @@ def tabulate_optima(optima: Optima) -> Table:
         ]
         method = "cubic fit" if minimum else "bracket" if fit and seed_variance else ""
         variance = [
-            Number(seed_variance.spread if seed_variance else None, ".4f"),
-            Number(seed_variance.spread_freedom if seed_variance else None),
+            Number(seed_variance.sd if seed_variance else None, ".4f"),
+            Number(seed_variance.df if seed_variance else None),
         ]
         rows.append([optimum.label, Number(optimum.num_runs, "d"), *numbers, method, *variance])
         notes += [f"{optimum.label} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
     if optima.size_scaling:
-        notes += [f"{label}: {text}" for label, text in _describe_transfer(optima.size_scaling, optima.tie)]
+        notes += [
+            f"{label}: {text}" for label, text in _describe_transfer(optima.size_scaling, optima.equivalence_margin)
+        ]
     return Table([*header, "seed sd", "df"], rows, notes)
 
 
 def _describe_fit_methods(optima: Optima) -> list[str]:
     """Name the methods behind the intervals, and their assumptions."""
-    minima = [optimum.fit.minimum for optimum in optima.responses if optimum.fit and optimum.noise]
+    minima = [optimum.fit.minimum for optimum in optima.responses if optimum.fit and optimum.seed_variance]
     sentences = []
     if any(minima):
         sentences.append(
@@ -110,7 +112,7 @@ def _describe_optimum(optimum: Optimum, equivalence_margin: float) -> list[tuple
         )
         if (misfit := minimum.curve.misfit or 0.0) > 1.05:
             rows.append(("lack of fit", f"residuals are {misfit:.1f} standard errors, which widens the CI"))
-    rows += [("seed sd", _format_noise(optimum.noise)), *_describe_unfitted_values(optimum)]
+    rows += [("seed sd", _format_variance(optimum.seed_variance)), *_describe_unfitted_values(optimum)]
     command = suggest_next_sweep(optimum)
     return [*rows, ("next", command)] if command else rows
 
@@ -140,20 +142,22 @@ def _describe_transfer(transfer: Transfer, equivalence_margin: float) -> list[tu
     caveat = "; a line through two points" if len(transfer.sizes) == 2 else ""
     result = (
         "the optimum transfers"
-        if transfer.most < equivalence_margin
+        if transfer.max_loss_increase < equivalence_margin
         else f"cannot rule out a loss increase above {equivalence_margin:g}"
     )
-    delta = f"Δ loss {transfer.cost:.4f}, at most {transfer.most:.4f}"
+    delta = f"Δ loss {transfer.loss_increase:.4f}, at most {transfer.max_loss_increase:.4f}"
     return [
         ("size scaling", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
         ("transfer", f"using the {small} optimum at {large}: {delta}; {result}"),
     ]
 
 
-def _format_noise(noise: SeedVariance | None) -> str:
-    if noise is None:
+def _format_variance(seed_variance: SeedVariance | None) -> str:
+    if seed_variance is None:
         return "unknown at this model size, so there is no CI; add seeds or pass --noise"
-    return f"{noise.spread:.4f} ({'given' if math.isinf(noise.freedom) else f'df = {noise.spread_freedom:g}'})"
+    return (
+        f"{seed_variance.sd:.4f} ({'given' if math.isinf(seed_variance.residual_df) else f'df = {seed_variance.df:g}'})"
+    )
 
 
 def _format_range(optimum: Optimum, bounds: Bounds) -> str:
@@ -163,14 +167,14 @@ def _format_range(optimum: Optimum, bounds: Bounds) -> str:
 
 
 def optima_to_json(optima: Optima) -> dict[str, Any]:
-    """Convert to JSON values. The top-level `noise` is the estimate with the most degrees of freedom."""
-    seed_variances = [optimum.noise for optimum in optima.responses if optimum.noise]
+    """Convert to JSON values. The top-level `seed_variance` is the estimate with the most degrees of freedom."""
+    seed_variances = [optimum.seed_variance for optimum in optima.responses if optimum.seed_variance]
     return {
         "over": optima.key,
-        "tie": optima.tie,
-        "noise": _noise_to_json(max(seed_variances, key=lambda noise: noise.spread_freedom, default=None)),
+        "tie": optima.equivalence_margin,
+        "noise": _variance_to_json(max(seed_variances, key=lambda seed_variance: seed_variance.df, default=None)),
         "responses": [_optimum_to_json(optimum) for optimum in optima.responses],
-        "over_sizes": optima.size_scaling and dataclasses.asdict(optima.size_scaling),
+        "over_sizes": to_json(optima.size_scaling),
         "methods": " ".join(_describe_fit_methods(optima)),
         "warnings": list(optima.warnings),
     }
@@ -186,13 +190,17 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     losses = {
         str(value): [x if math.isfinite(x) else None for x in runs.values()] for value, runs in optimum.losses.items()
     }
-    fields: dict[str, Any] = {"others": optimum.label, "losses": losses, "noise": _noise_to_json(optimum.noise)}
+    fields: dict[str, Any] = {
+        "others": optimum.label,
+        "losses": losses,
+        "noise": _variance_to_json(optimum.seed_variance),
+    }
     if fit is None:
         return fields | {"best": None}
     minimum = fit.minimum
     return fields | {
         "best": fit.best,
-        "interval": optimum.noise and fit.interval,
+        "interval": optimum.seed_variance and fit.interval,
         "optimum": minimum and minimum.optimum,
         "plateau": minimum and minimum.plateau,
         "misfit": minimum and minimum.curve.misfit,
@@ -205,8 +213,10 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     }
 
 
-def _noise_to_json(noise: SeedVariance | None) -> dict[str, Any] | None:
-    return None if noise is None else nonfinite_to_none({"spread": noise.spread, "freedom": noise.spread_freedom})
+def _variance_to_json(seed_variance: SeedVariance | None) -> dict[str, Any] | None:
+    return (
+        None if seed_variance is None else nonfinite_to_none({"spread": seed_variance.sd, "freedom": seed_variance.df})
+    )
 
 
 def _difference_to_json(contrast: Contrast | None) -> dict[str, Any] | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Any
 
 from llama_c4.log import get_logger
 from llama_c4.storage.metrics.records import Record
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.final_losses import group_by_corpus, list_pooling_warnings
 from llama_c4.studies.results.labels import find_differing_keys, spell_key
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
@@ -60,18 +60,19 @@ def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
 def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
     """Build the rows that `recipes` returns from run summaries."""
     keys = [key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED_KEY, DATA_SEED)]
-    fields = [field.name for field in dataclasses.fields(RankingEntry) if field.name not in ("recipe", "seeds")]
+    unranked = {key: None for key in to_json(RankingEntry("", 0, math.nan)) if key not in ("recipe", "seeds")}
     rows = []
     for corpus, corpus_runs in group_by_corpus(runs).items():
         study = Study.from_runs(corpus_runs)
+        entries = {entry.recipe: to_json(entry) for entry in study.ranking}
         rows += [
             {
                 "recipe": recipe.label,
                 "corpus": corpus,
-                **{field: getattr(study.entries.get(recipe.label), field, None) for field in fields},
+                **{key: entries.get(recipe.label, unranked)[key] for key in unranked},
                 "seeds": sum(map(math.isfinite, recipe.losses.values())),
                 "diverged": sum(run.is_diverged for run in recipe.runs),
-                "runs": [str(run.place) for run in recipe.runs],  # place: the run's folder, as shown to users
+                "runs": [str(run.display_path) for run in recipe.runs],
                 **{spell_key(key): recipe.settings.get(key) for key in keys},
             }
             for recipe in study.best_first

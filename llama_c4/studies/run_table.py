@@ -60,8 +60,8 @@ def _format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` marked with `*`."""
     return (
         formatting.format_loss(run.final_loss)
-        if run.evaluated is None
-        else f"{formatting.format_loss(run.evaluated['loss'])}*"
+        if run.posthoc_evaluation is None
+        else f"{formatting.format_loss(run.posthoc_evaluation['loss'])}*"
     )
 
 
@@ -81,16 +81,16 @@ COLUMNS = (
     Column("final loss", _format_final_loss, lambda r: r.final_loss),
     Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop_priority=4),
     Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop_priority=9),
-    Column("targets/s", lambda r: formatting.format_compact(r.rate), lambda r: r.rate, drop_priority=6),
+    Column("targets/s", lambda r: formatting.format_compact(r.throughput), lambda r: r.throughput, drop_priority=6),
     Column(
         "age",
-        lambda r: formatting.format_age(time.time() - r.seen_at),
-        lambda r: round(time.time() - r.seen_at),
+        lambda r: formatting.format_age(time.time() - r.modified_at),
+        lambda r: round(time.time() - r.modified_at),
         drop_priority=2,
     ),
     # The result of `llama-c4 evaluate`, for runs without a final loss.
-    Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
-    Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
+    Column("evaluated loss", None, lambda r: r.posthoc_evaluation and r.posthoc_evaluation["loss"]),
+    Column("evaluated update", None, lambda r: r.posthoc_evaluation and r.posthoc_evaluation.get("update")),
 )
 
 
@@ -124,9 +124,8 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
 def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
     """Map each run to its name or, if several runs have that name, to its path below the runs' common parent."""
     counts = Counter(run.name for run in runs)
-    # `place` is the folder to show to users. It differs from `path` only for exported or third-party runs.
-    root = os.path.commonpath([run.place.absolute().parent for run in runs]) if runs else ""
-    return {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.place, root) for run in runs}
+    root = os.path.commonpath([run.display_path.absolute().parent for run in runs]) if runs else ""
+    return {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.display_path, root) for run in runs}
 
 
 def print_runs(folder: Path, *, pool_code: bool = False) -> None:
@@ -148,7 +147,7 @@ def print_runs(folder: Path, *, pool_code: bool = False) -> None:
 
 def sort_by_rank(runs: Sequence[RunSummary]) -> list[RunSummary]:
     """Sort runs best first, breaking ties by path."""
-    return sorted(runs, key=lambda run: (run.rank, str(run.path)))  # `rank` is a sort key based on the loss
+    return sorted(runs, key=lambda run: (run.sort_key, str(run.path)))
 
 
 def format_table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
@@ -230,7 +229,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     footnotes = [f"columns hidden at this width: {', '.join(hidden)}"] if hidden else []
     if any(run.state.endswith("?") for run in runs):
         footnotes.append("?: started on another machine; cannot check whether it is still running")
-    if any(run.evaluated for run in runs):
+    if any(run.posthoc_evaluation for run in runs):
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
     if len(group_by_corpus(runs)) == 1 and (num_contenders := len(Study.from_runs(runs).contenders)):
         others = format_count(num_contenders, "other recipe")
@@ -239,7 +238,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     return footnotes + [
         f"corrupt: {formatting.escape_control_characters(error)}"
         for run in runs
-        for error in run.faults  # errors from reading the run's files
+        for error in run.errors  # errors from reading the run's files
     ]
 
 

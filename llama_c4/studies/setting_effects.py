@@ -2,16 +2,17 @@
 
 Each value of a setting is represented by the configuration with the lowest mean loss among those with that value, so an
 effect is the loss increase that remains after tuning all other settings. In names, `recipe` means a configuration apart
-from its seeds, and `noise` means seed variance.
+from its seeds, and `seed_variance` means seed variance.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.results.labels import (
     collapse_model_shape,
     find_differing_keys,
@@ -19,22 +20,28 @@ from llama_c4.studies.results.labels import (
     is_recipe_key,
     label_sort_key,
 )
+from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.study import RankingEntry, Study
 
-_VERDICTS = {"shown": "worse", "equal": "equal", "undecided": "undecided", None: "observed"}
+_JSON_VERDICTS = {
+    Verdict.SIGNIFICANT: "worse",
+    Verdict.EQUIVALENT: "equal",
+    Verdict.INCONCLUSIVE: "undecided",
+    None: "observed",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
 class SettingEffect:
-    """The loss increase from using a non-best value of a setting. The field names are JSON keys.
+    """The loss increase from using a non-best value of a setting.
 
     Attributes:
         setting: Dotted key.
         value: The non-best value.
         best: The setting's value in the best configuration.
-        costs: Loss increase over the best configuration, in nats per token.
+        loss_increase: Loss increase over the best configuration, in nats per token.
         interval: 95% confidence interval (CI), simultaneous for all effects; None if the seed variance is unknown.
-        seeds: Number of runs of `recipe`.
+        num_seeds: Number of runs of `recipe`.
         is_far: Whether `recipe` is a single run that is clearly worse, but too far from the best to estimate a CI.
         recipe: The best configuration with this value.
         p: Adjusted p-value of the test of `recipe` against the best configuration.
@@ -44,9 +51,9 @@ class SettingEffect:
     setting: str
     value: str
     best: str
-    costs: float
+    loss_increase: float = field(metadata=json_key("costs"))
     interval: tuple[float, float] | None
-    seeds: int
+    num_seeds: int = field(metadata=json_key("seeds"))
     is_far: bool
     recipe: str
     p: float | None
@@ -61,20 +68,20 @@ def list_effects(study: Study) -> list[SettingEffect]:
         for entry in study.ranking:  # sorted best first
             best_by_value.setdefault(format_setting_value(settings[entry.recipe], key), entry)
         (best, _), *others = best_by_value.items()
-        for value, entry in sorted(others, key=lambda item: item[1].behind):  # loss gap to the best
+        for value, entry in sorted(others, key=lambda item: item[1].gap):  # loss gap to the best
             contrast = study.contrasts.get(entry.recipe)
             effects.append(
                 SettingEffect(
                     setting=key,
                     value=value,
                     best=best,
-                    costs=entry.behind,
+                    loss_increase=entry.gap,
                     interval=contrast.interval if contrast else None,
-                    seeds=entry.seeds,
+                    num_seeds=entry.num_seeds,
                     is_far=contrast is None and entry.may_be_best is False,
                     recipe=entry.recipe,
                     p=entry.p,
-                    verdict=_VERDICTS[study.verdict(entry.recipe, "relevance")],
+                    verdict=_JSON_VERDICTS[study.verdict(entry.recipe, "relevance")],
                 )
             )
     return effects

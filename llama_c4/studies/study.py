@@ -1,14 +1,14 @@
 """`Study`: final losses by recipe and seed, from runs or a table, with their ranking and significance tests.
 
 Every command takes its intervals from here. A recipe is a configuration apart from its seeds, and runs of different
-recipes are paired if they have the same seed. In names, `noise` means seed variance.
+recipes are paired if they have the same seed. In names, `seed_variance` means seed variance.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
@@ -16,6 +16,7 @@ from statistics import fmean
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
 from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.reader import read_table
 from llama_c4.studies.results.final_losses import (
@@ -28,7 +29,7 @@ from llama_c4.studies.results.final_losses import (
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
-from llama_c4.studies.stats.sampling_error import EvaluationNoise
+from llama_c4.studies.stats.sampling_error import SamplingError
 from llama_c4.studies.stats.seed_variance import (
     NEAR_BEST_MARGIN,
     Losses,
@@ -44,12 +45,12 @@ class RankingEntry:
     """A ranked configuration. The field names are JSON keys; losses are in nats per token, and None means unknown.
 
     Attributes:
-        seeds: Number of runs.
+        num_seeds: Number of runs.
         loss: Mean loss.
-        reach: Half-width of the mean's 95% confidence interval (CI).
-        behind: Loss difference from the best configuration. If the test is paired, it uses only the shared seeds.
-        behind_low: Lower bound of the simultaneous 95% CI of that difference.
-        behind_high: Upper bound of that CI.
+        half_width: Half-width of the mean's 95% confidence interval (CI).
+        gap: Loss difference from the best configuration. If the test is paired, it uses only the shared seeds.
+        gap_low: Lower bound of the simultaneous 95% CI of that difference.
+        gap_high: Upper bound of that CI.
         may_be_best: Whether the configuration is not significantly worse than the best configuration.
         test: Name of the test against the best configuration.
         df: Degrees of freedom of the test; None if infinite.
@@ -57,12 +58,12 @@ class RankingEntry:
     """
 
     recipe: str
-    seeds: int
+    num_seeds: int = field(metadata=json_key("seeds"))
     loss: float
-    reach: float | None = None
-    behind: float = 0.0
-    behind_low: float | None = None
-    behind_high: float | None = None
+    half_width: float | None = field(default=None, metadata=json_key("reach"))
+    gap: float = field(default=0.0, metadata=json_key("behind"))
+    gap_low: float | None = field(default=None, metadata=json_key("behind_low"))
+    gap_high: float | None = field(default=None, metadata=json_key("behind_high"))
     may_be_best: bool | None = None
     test: str | None = None
     df: float | None = None
@@ -80,9 +81,9 @@ class Study:
         is_mean: Whether each loss is a copy of its recipe's mean, so that `losses` gives no variance.
         sd: Known standard deviation (sd) across seeds, which replaces any estimate.
         paired: Force paired (True) or unpaired (False) tests; None chooses per test.
-        borrowed_noise: An estimate from other runs, for a study in which no recipe has several seeds.
-        noise_source: Name of the runs that `borrowed_noise` comes from.
-        evaluation_noise: Sampling error from the validation text; known only for a comparison of two recipes.
+        borrowed_variance: An estimate from other runs, for a study in which no recipe has several seeds.
+        variance_source: Name of the runs that `borrowed_variance` comes from.
+        sampling_error: Sampling error from the validation text; known only for a comparison of two recipes.
     """
 
     recipes: Sequence[Recipe]
@@ -92,9 +93,9 @@ class Study:
     is_mean: bool = False
     sd: float | None = None
     paired: bool | None = None
-    borrowed_noise: SeedVariance | None = None
-    noise_source: str = ""
-    evaluation_noise: EvaluationNoise | None = None
+    borrowed_variance: SeedVariance | None = None
+    variance_source: str = ""
+    sampling_error: SamplingError | None = None
 
     @classmethod
     def from_runs(cls, runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss, *, name: str = "") -> Study:
@@ -147,26 +148,26 @@ class Study:
         return self.is_mean and self.sd is None and all(r.sd for r in self.recipes if len(r.losses) > 1)
 
     @cached_property
-    def stated_noise(self) -> SeedVariance | None:
+    def stated_variance(self) -> SeedVariance | None:
         """The variance that `sd` gives or, pooled, that a table of means reports."""
         if self.sd is not None:
             return SeedVariance.from_sd(self.sd)
         return pool_reported_sds((fmean(r.losses.values()), r.sd, len(r.losses)) for r in self.recipes if r.sd)
 
     @cached_property
-    def external_noise(self) -> SeedVariance | None:
+    def external_variance(self) -> SeedVariance | None:
         """The variance that replaces an estimate from `samples`, if any."""
-        return None if self._has_all_sds else self.stated_noise or self.borrowed_noise
+        return None if self._has_all_sds else self.stated_variance or self.borrowed_variance
 
     @cached_property
-    def noise(self) -> SeedVariance | None:
+    def seed_variance(self) -> SeedVariance | None:
         """The seed variance of the ranked recipes; None if it is unknown."""
-        return self.external_noise or estimate_moderated_variance(self._ranked)
+        return self.external_variance or estimate_moderated_variance(self._ranked)
 
     @cached_property
-    def finished_runs_noise(self) -> SeedVariance | None:
-        """`noise` or, if it is unknown, an estimate that includes the finished runs of recipes that diverged."""
-        return self.noise or estimate_moderated_variance(self.samples)
+    def finished_runs_variance(self) -> SeedVariance | None:
+        """`seed_variance` or, if it is unknown, an estimate that includes the finished runs of diverged recipes."""
+        return self.seed_variance or estimate_moderated_variance(self.samples)
 
     @cached_property
     def _ranked(self) -> Losses:
@@ -175,8 +176,8 @@ class Study:
     def contrast(self, a: str, b: str) -> Contrast | None:
         """Test the loss of recipe `b` minus that of `a`, adjusted for all pairs; None if no test is possible.
 
-        Two recipes are tested on their own runs; more share `noise`. If `a` or `b` has diverged runs, the test covers
-        only its finished runs.
+        Two recipes are tested on their own runs; more share `seed_variance`. If `a` or `b` has diverged runs, the test
+        covers only its finished runs.
 
         Raises:
             DataError: A paired test was requested without shared seeds.
@@ -190,8 +191,14 @@ class Study:
                 f"--paired: {a!r} and {b!r} have {format_count(pairs, 'pair')} of finished runs with the same seed; "
                 "expected at least 2. Run both on the same seeds, or remove --paired."
             )
-        noise = self.external_noise if len(family) == 2 else self.noise if is_ranked else self.finished_runs_noise
-        difference = compare_means(family[a], family[b], noise, are_pairs=self.paired)
+        seed_variance = (
+            self.external_variance
+            if len(family) == 2
+            else self.seed_variance
+            if is_ranked
+            else self.finished_runs_variance
+        )
+        difference = compare_means(family[a], family[b], seed_variance, are_pairs=self.paired)
         return Contrast(difference, len(family)) if difference else None
 
     @cached_property
@@ -208,10 +215,12 @@ class Study:
         """
 
         def is_far(label: str, test: Contrast) -> bool:
-            is_single = len(drop_identical_runs(self.samples[label], self.noise)) == 1
-            return is_single and test.recipes > 2 and test.difference.mean > NEAR_BEST_MARGIN and test.interval[0] > 0
+            is_single = len(drop_identical_runs(self.samples[label], self.seed_variance)) == 1
+            return (
+                is_single and test.num_recipes > 2 and test.difference.mean > NEAR_BEST_MARGIN and test.interval[0] > 0
+            )
 
-        applies_to_all = self.stated_noise and not self._has_all_sds
+        applies_to_all = self.stated_variance and not self._has_all_sds
         return {label: test for label, test in self._tests.items() if applies_to_all or not is_far(label, test)}
 
     @cached_property
@@ -220,18 +229,18 @@ class Study:
         entries: list[RankingEntry] = []
         for label, runs in self._ranked.items():
             loss = fmean(runs.values())
-            entry = RankingEntry(label, len(runs), loss, behind=loss - entries[0].loss if entries else 0.0)
+            entry = RankingEntry(label, len(runs), loss, gap=loss - entries[0].loss if entries else 0.0)
             if label in self._tests and label not in self.contrasts:
                 entry = replace(entry, may_be_best=False)
-            elif self.noise is not None:
-                distinct = drop_identical_runs(runs, self.noise)
-                variance, df = self.noise.variance(distinct.values())
-                reach, gap = t_quantile(0.975, df) * math.sqrt(variance / len(distinct)), None if entries else 0.0
-                entry = replace(entry, reach=reach, may_be_best=True, behind_low=gap, behind_high=gap)
+            elif self.seed_variance is not None:
+                distinct = drop_identical_runs(runs, self.seed_variance)
+                variance, df = self.seed_variance.variance(distinct.values())
+                half_width, gap = t_quantile(0.975, df) * math.sqrt(variance / len(distinct)), None if entries else 0.0
+                entry = replace(entry, half_width=half_width, may_be_best=True, gap_low=gap, gap_high=gap)
             if test := self.contrasts.get(label):
                 diff, (low, high) = test.difference, test.interval
-                entry = replace(entry, behind=diff.mean, behind_low=low, behind_high=high, may_be_best=low <= 0)
-                entry = replace(entry, test=diff.test, df=None if math.isinf(diff.freedom) else diff.freedom, p=test.p)
+                entry = replace(entry, gap=diff.mean, gap_low=low, gap_high=high, may_be_best=low <= 0)
+                entry = replace(entry, test=diff.test, df=None if math.isinf(diff.df) else diff.df, p=test.p)
             entries.append(entry)
         return entries
 
@@ -245,15 +254,17 @@ class Study:
         """The ranked recipes in order, then those that diverged or have no loss."""
         return sorted(self.recipes, key=lambda r: self.entries[r.label].loss if r.label in self.entries else math.inf)
 
-    def verdict(self, label: str, rule: Rule = "significance", tie: float = DEFAULT_TIE_MARGIN) -> Verdict | None:
+    def verdict(
+        self, label: str, rule: Rule = "significance", equivalence_margin: float = DEFAULT_TIE_MARGIN
+    ) -> Verdict | None:
         """Classify a recipe's gap to the best with `Contrast.verdict`; None if there is no test.
 
-        `shown` means significantly worse. A recipe that is better on the seeds that both have is inconclusive.
+        Significant means significantly worse. A recipe that is better on the seeds that both have is inconclusive.
         """
         if (test := self.contrasts.get(label)) is None:
-            return "shown" if label in self._tests else None
-        verdict = test.verdict(tie, rule)
-        return "undecided" if verdict == "shown" and test.difference.mean < 0 else verdict
+            return Verdict.SIGNIFICANT if label in self._tests else None
+        verdict = test.verdict(equivalence_margin, rule)
+        return Verdict.INCONCLUSIVE if verdict == Verdict.SIGNIFICANT and test.difference.mean < 0 else verdict
 
     @property
     def contenders(self) -> list[str]:
@@ -263,8 +274,8 @@ class Study:
     @property
     def selection_bias(self) -> float:
         """The expected amount by which the lowest mean is too low, if all recipes are equally good."""
-        sd = self.noise.independent_sd if self.noise else 0.0
-        return compute_selection_bias(len(self.ranking), self.ranking[0].seeds, sd)
+        sd = self.seed_variance.independent_sd if self.seed_variance else 0.0
+        return compute_selection_bias(len(self.ranking), self.ranking[0].num_seeds, sd)
 
     @property
     def runner_up_difference(self) -> Difference | None:
@@ -275,13 +286,16 @@ class Study:
     @cached_property
     def warnings(self) -> list[str]:
         """`notes`, and warnings about losses that undermine the tests."""
-        return [*self.notes, *check_losses(self.losses, self.finished_runs_noise, is_mean=self.is_mean)]
+        return [*self.notes, *check_losses(self.losses, self.finished_runs_variance, is_mean=self.is_mean)]
 
 
-def share_noise(studies: Sequence[Study]) -> list[Study]:
+def share_variance(studies: Sequence[Study]) -> list[Study]:
     """Give each study without a variance estimate the estimate that has the most degrees of freedom."""
-    estimates = [(study.noise, study.name) for study in studies if study.noise]
+    estimates = [(study.seed_variance, study.name) for study in studies if study.seed_variance]
     if not estimates:
         return list(studies)
-    noise, name = max(estimates, key=lambda estimate: estimate[0].spread_freedom)
-    return [study if study.noise else replace(study, borrowed_noise=noise, noise_source=name) for study in studies]
+    seed_variance, name = max(estimates, key=lambda estimate: estimate[0].df)
+    return [
+        study if study.seed_variance else replace(study, borrowed_variance=seed_variance, variance_source=name)
+        for study in studies
+    ]

@@ -201,7 +201,7 @@ def _match_results(
                 f"{name}: {subject} cannot be paired, because {_describe_mismatch(latest)}. Evaluate them with the "
                 "same task definition, --num_fewshot and --limit."
             )
-        largest = {shared[key].num_fewshot: key for key in sorted(shared, key=lambda key: shared[key].rank)}
+        largest = {shared[key].num_fewshot: key for key in sorted(shared, key=lambda key: shared[key].sort_key)}
         matches += [[by_key[key] for by_key in files] for _, key in sorted(largest.items())]
     return matches
 

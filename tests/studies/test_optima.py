@@ -196,7 +196,7 @@ def test_run_folders_of_another_size_do_not_share_the_variance(tmp_path):
     for file in tmp_path.glob("b/*/result.json"):
         file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": 90_000_000}))
     small, large = estimate_optima(Study.from_runs(scan(tmp_path)), "optim.lr").responses
-    assert small.fit.minimum and small.noise.spread_freedom == 6 and large.noise is None
+    assert small.fit.minimum and small.seed_variance.df == 6 and large.seed_variance is None
 
 
 def test_spellings_of_one_recipe_are_merged(respond):

@@ -19,7 +19,7 @@ from llama_c4.studies.report.sections import render_seed_table
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.stats.seed_variance import estimate_pooled_variance
-from llama_c4.studies.study import Study, share_noise
+from llama_c4.studies.study import Study, share_variance
 from tests.fake_runs import healthy, write_run
 from tests.studies.stats.published import COSINE
 
@@ -48,11 +48,11 @@ def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
 def test_borrowed_noise_is_marked() -> None:
     noise = estimate_pooled_variance(COSINE, near=1)
     assert noise is not None
-    study = replace(Study.from_losses(ONE_SEED), borrowed_noise=noise, noise_source="stage 20m")
+    study = replace(Study.from_losses(ONE_SEED), borrowed_variance=noise, variance_source="stage 20m")
     assert study.contenders == ["4 workers 80", "8 workers 80"]
     assert "0.0035" in summarize_ranking(study)[-1] and "9 recipes of stage 20m" in summarize_ranking(study)[-1]
     studies = [Study.from_losses(losses, name=str(i)) for i, losses in enumerate((ONE_SEED, AT_80, COSINE))]
-    assert [study.noise_source for study in share_noise(studies)] == ["2", "", ""]
+    assert [study.variance_source for study in share_variance(studies)] == ["2", "", ""]
 
 
 @pytest.mark.slow
@@ -71,15 +71,15 @@ def test_distant_recipe_uses_its_own_variance() -> None:
     entries = {
         entry.recipe: entry for entry in Study.from_losses(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).ranking
     }
-    assert entries["c"].reach == pytest.approx(4.3027 * 0.05, rel=1e-4)  # its own sd, the prior's 2 df
-    assert (entries["d"].reach, entries["d"].behind_low, entries["d"].may_be_best) == (None, None, False)
+    assert entries["c"].half_width == pytest.approx(4.3027 * 0.05, rel=1e-4)  # its own sd, the prior's 2 df
+    assert (entries["d"].half_width, entries["d"].gap_low, entries["d"].may_be_best) == (None, None, False)
 
 
 def test_two_recipes_use_the_paired_test() -> None:
     study = Study.from_losses({"a": {1: 3.54, 2: 3.49}, "b": {1: 3.542, 2: 3.491}})
     assert format_gap_to_best(study.ranking[1]) == "+0.0015 [-0.0049, +0.0079], p = 0.20"  # 0.0015 ± 12.706 · 0.0005
     assert study.runner_up_difference is not None
-    assert study.runner_up_difference.freedom == 1
+    assert study.runner_up_difference.df == 1
 
 
 def test_clear_winner_is_reported_as_significant() -> None:

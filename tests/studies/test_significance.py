@@ -77,7 +77,7 @@ def test_verdicts_intervals_and_p_values_agree_and_normal_runs_are_not_outliers(
         sizes = [4, *random.integers(1, 7, random.integers(1, 5))]
         losses = {str(i): dict(enumerate(random.normal(3 + 0.003 * i, 0.003, n))) for i, n in enumerate(sizes)}
         for entry in Study.from_losses(losses).ranking[1:]:
-            assert entry.may_be_best == (entry.behind_low <= 0) == (entry.p >= 0.05)
+            assert entry.may_be_best == (entry.gap_low <= 0) == (entry.p >= 0.05)
         flagged += bool(find_outliers(losses, estimate_moderated_variance(losses)))
     assert flagged <= 5
 

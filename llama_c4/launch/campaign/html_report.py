@@ -87,8 +87,7 @@ def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup
         _render_cost_cards(stages),
         element("p.muted", LOSS_EXPLANATION),
         element("p.muted", CAPTION)
-        # `noise` is the seed variance.
-        if any(significance.study.noise for significance in significance_by_stage.values())
+        if any(significance.study.seed_variance for significance in significance_by_stage.values())
         else EMPTY_MARKUP,
         [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
         _render_presets(campaign, stages),
@@ -142,7 +141,7 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
 def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
     reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
     estimate = significance.find_estimate(entry.recipe)
-    half_width = estimate.reach if estimate else None  # half-width of the 95% confidence interval
+    half_width = estimate.half_width if estimate else None
     return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=half_width, reason=reason)
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +32,7 @@ from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion
 from llama_c4.launch.sweeps.cost_forecast import Forecast
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.stats.race import DEFAULT_RISK, Race, estimate_risk
 from llama_c4.studies.stats.seed_variance import SeedVariance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
@@ -135,10 +135,10 @@ def eliminate_recipes(
         name = serialize_recipe(ranked.recipe)
         entry: dict[str, Any] = {"recipe": ranked.recipe, "losses": ranked.losses, "mean": ranked.loss}
         if name in eliminated:
-            entry |= asdict(eliminated[name]) | {"by": [complete[other].recipe for other in eliminated[name].by]}
-            gap, better_recipes = eliminated[name].behind, format_count(len(eliminated[name].by), "other")
+            entry |= to_json(eliminated[name]) | {"by": [complete[other].recipe for other in eliminated[name].by]}
+            gap, better_recipes = eliminated[name].gap, format_count(len(eliminated[name].by), "other")
             reason = "within the equivalence margin, " if race is not None and gap <= race.tie else ""
-            reason += f"worse than {better_recipes} by {gap:.4f} or more (threshold: {eliminated[name].needed:.4f})"
+            reason += f"worse than {better_recipes} by {gap:.4f} or more (threshold: {eliminated[name].margin:.4f})"
         elif name in remaining and name not in survivors:
             reason = f"not significantly worse, but promote.carry keeps only the {len(survivors)} lowest mean losses"
         elif name in remaining:
@@ -152,10 +152,10 @@ def eliminate_recipes(
         entries.append(entry | {"goes_on": survives, "said": verdict})
     return {
         "seeds": num_seeds,
-        "noise": None if race is None else _serialize_noise(race.noise),
+        "noise": None if race is None else _serialize_noise(race.seed_variance),
         "needed": None if race is None else race.pooled_margin(num_seeds),
         "recipes": entries,
-        "risk": None if race is None else _build_risk_record(rule, len(race.initial_losses), race.noise),
+        "risk": None if race is None else _build_risk_record(rule, len(race.initial_losses), race.seed_variance),
         "next": [] if is_over else list(next_seeds),
     }
 
@@ -173,12 +173,12 @@ def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complet
         # Reuse the stored estimate, so that a change to the estimator's code cannot affect a race in progress.
         noise = noise or SeedVariance.from_sd(first_analysis["noise"]["sigma"], first_analysis["noise"]["freedom"])
     return Race.begin(
-        losses, top=rule.top, tie=rule.tie or DEFAULT_TIE_MARGIN, risk=rule.risk or DEFAULT_RISK, noise=noise
+        losses, top=rule.top, tie=rule.tie or DEFAULT_TIE_MARGIN, risk=rule.risk or DEFAULT_RISK, seed_variance=noise
     )
 
 
 def _serialize_noise(noise: SeedVariance) -> dict[str, float | None]:
-    return {"sigma": noise.sigma, "freedom": None if math.isinf(noise.freedom) else noise.freedom}
+    return {"sigma": noise.residual_sd, "freedom": None if math.isinf(noise.residual_df) else noise.residual_df}
 
 
 def _read_configured_noise(rule: Promotion) -> SeedVariance | None:
@@ -195,14 +195,14 @@ def _build_risk_record(rule: Promotion, num_recipes: int, noise: SeedVariance) -
     risk_text = f"{risk.total:.1%}" if risk.total >= 0.001 else "below 0.1%"
     summary = (
         f"risk of losing a true top-{rule.top} recipe, given that promote.carry keeps at most {rule.max_promoted}: "
-        f"{risk_text} (assuming normal losses with sd {noise.sigma:.2g} for all {num_recipes} recipes, and that the "
-        f"other recipes are worse by exactly {tie:g})"
+        f"{risk_text} (assuming normal losses with sd {noise.residual_sd:.2g} for all {num_recipes} recipes, and that "
+        f"the other recipes are worse by exactly {tie:g})"
     )
     if risk.total > max_risk:
         fixes = [f"carry: {risk.carry}"] if risk.carry else []
         fixes += [f"seeds: {[*rule.seeds, risk.seeds]}"] if risk.seeds else []
         summary += f"; to lower it to {max_risk:g}, set {' or '.join(fixes) or 'a larger promote.tie'}"
-    return asdict(risk) | {"summary": summary}
+    return to_json(risk) | {"summary": summary}
 
 
 def format_race_forecast(

@@ -199,7 +199,7 @@ def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any
             "num_parameters": summary.num_parameters,
             "targets": summary.targets,
             "total_targets": summary.total_targets,
-            "targets_per_second": summary.rate,
+            "targets_per_second": summary.throughput,
             "training_seconds": summary.seconds("training_seconds"),
             "elapsed_seconds": summary.seconds("elapsed_seconds"),
             "peak_memory_bytes": summary.peak_memory_bytes,

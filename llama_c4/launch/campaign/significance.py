@@ -7,7 +7,7 @@ promoted to the next stage. Fields named `noise` hold the seed variance.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
@@ -20,9 +20,11 @@ from llama_c4.studies.descriptions import (
     format_test,
     summarize_ranking,
 )
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.labels import build_run_labels, disambiguate
+from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import max_sd_for_significance
-from llama_c4.studies.study import RankingEntry, Study, share_noise
+from llama_c4.studies.study import RankingEntry, Study, share_variance
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,7 @@ class StageSignificance:
     @property
     def remarks(self) -> list[str]:
         """Notes for the ranking table: the source of the seed variance, if it is borrowed, and `decision`."""
-        return list(filter(None, [self.study.noise_source and format_seed_variance(self.study), self.decision]))
+        return list(filter(None, [self.study.variance_source and format_seed_variance(self.study), self.decision]))
 
     def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
         """Return a configuration's entry in the ranking, or None if one of its seeds has no loss."""
@@ -64,11 +66,11 @@ class StageSignificance:
             `places` (the ranking's rows), `noise` (the seed variance), `lender` (the stage that the variance is
             borrowed from, if any) and `said` (the text summary).
         """
-        seed_variance = None if self.study.noise is None else to_strict(asdict(self.study.noise))
+        seed_variance = None if self.study.seed_variance is None else to_strict(to_json(self.study.seed_variance))
         return {
-            "places": [asdict(entry) for entry in self.study.ranking],
+            "places": [to_json(entry) for entry in self.study.ranking],
             "noise": seed_variance,
-            "lender": self.study.noise_source,
+            "lender": self.study.variance_source,
             "said": self.sentences,
         }
 
@@ -84,7 +86,7 @@ def assess_significance(
         stages: Stage name → its ranking and its promoted configurations.
     """
     recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
-    studies = share_noise(
+    studies = share_variance(
         [
             Study.from_losses({label: entry.losses for label, entry in recipes.items()}, name=f"stage {name}")
             for name, recipes in recipes_by_stage.items()
@@ -135,5 +137,5 @@ def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted
             f"{max_sd_for_significance(gap, len(promoted_losses), len(rejected_losses)):.4f}."
         )
     estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
-    verdict = "significant" if contrast.verdict() == "shown" else "not significant"
+    verdict = "significant" if contrast.verdict() == Verdict.SIGNIFICANT else "not significant"
     return f"{text}: {estimate}, {verdict} ({format_test(contrast)})."

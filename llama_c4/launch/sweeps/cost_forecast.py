@@ -197,9 +197,9 @@ def read_throughputs(folder: Path) -> Throughputs:
     for run in runs:
         if run.published is not None:  # measured on someone else's hardware
             continue
-        if run.state.startswith("finished") and run.rate is not None and run.num_parameters is not None:
+        if run.state.startswith("finished") and run.throughput is not None and run.num_parameters is not None:
             workers, ranks = run.settings.get("topology.num_workers") or 1, run.environment.get("processes") or 1
-            rates.setdefault((run.num_parameters, int(workers), int(ranks)), []).append(run.rate)
+            rates.setdefault((run.num_parameters, int(workers), int(ranks)), []).append(run.throughput)
     return rates
 
 

@@ -255,7 +255,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
     runs = scan(folder)
     if not runs:
         raise CheckpointError(f"{folder} contains no run folder; `llama-c4 runs` lists the runs")
-    if errors := [error for run in runs for error in run.faults]:  # faults: error messages for corrupt files
+    if errors := [error for run in runs for error in run.errors]:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     differing_keys = find_differing_keys([run.settings for run in runs])
     with create_dataset_export(to, source=folder) as temp_folder:
@@ -265,7 +265,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
             (temp_folder / "records.jsonl").open("wb") as records_file,
         ):
             for run in runs:
-                name = _get_run_name(run.place, folder)  # place: the run's path as shown to the user
+                name = _get_run_name(run.display_path, folder)
                 runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
                 records_file.writelines(to_line({"run": name, **record}) for record in run.metrics.read())
                 config_path = temp_folder / "configs" / f"{name}.yaml"
@@ -299,7 +299,7 @@ def _build_run_row(name: str, run: RunSummary, keys: list[str]) -> dict[str, Any
         "targets": run.targets,
         "total_targets": run.total_targets,
         "num_parameters": run.num_parameters,
-        "targets_per_second": run.rate,
+        "targets_per_second": run.throughput,
         "training_seconds": run.seconds("training_seconds"),
         "elapsed_seconds": run.seconds("elapsed_seconds"),
         "peak_memory_bytes": run.peak_memory_bytes,

@@ -190,8 +190,7 @@ def _render_header(title: str, runs: Sequence[RunSummary]) -> Markup:
 def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
     alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
     alerts += [_describe_diverged_workers(run) for run in runs if run.diverged_workers]
-    # `faults` holds the error messages about corrupt files.
-    alerts += [f"Corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.faults]
+    alerts += [f"Corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.errors]
     if len(alerts) > MAX_ALERTS:
         alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
     return element("div.alert", element("ul", [element("li", text) for text in alerts])) if alerts else EMPTY_MARKUP

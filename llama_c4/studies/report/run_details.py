@@ -60,10 +60,12 @@ def render_legend_key(index: int) -> Markup:
 
 def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
-    evaluation = run.evaluated or run.headline  # `llama-c4 evaluate` result, or else the last validation
+    evaluation = (
+        run.posthoc_evaluation or run.main_evaluation
+    )  # `llama-c4 evaluate` result, or else the last validation
     scope = "full validation split" if run.final_loss is not None else "latest validation subset"
-    if run.evaluated:
-        scope = f"full validation split, from `llama-c4 evaluate` after update {run.evaluated.get('update')}"
+    if run.posthoc_evaluation:
+        scope = f"full validation split, from `llama-c4 evaluate` after update {run.posthoc_evaluation.get('update')}"
     non_embedding_parameters = run.environment.get("non_embedding_parameters")
     training_seconds, elapsed_seconds = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
@@ -80,7 +82,7 @@ def render_metric_cards(run: RunSummary) -> Markup:
             formatting.format_compact(run.num_parameters),
             f"unique; {formatting.format_compact(non_embedding_parameters)} without the embedding",
         ),
-        ("throughput", formatting.format_compact(run.rate), "targets per second, median over windows"),
+        ("throughput", formatting.format_compact(run.throughput), "targets per second, median over windows"),
         ("peak memory", formatting.format_memory(run.peak_memory_bytes), "during training"),
         ("time", format_duration(training_seconds), f"training; {format_duration(elapsed_seconds)} in total"),
     ]
@@ -123,15 +125,15 @@ def _format_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -
         *(format_final_loss(run), formatting.format_loss(run.subset_loss)),
         formatting.format_percent(run.targets, run.total_targets),
         *(format_setting_value(settings, key) for key in keys),
-        *(formatting.format_compact(run.rate), format_duration(run.seconds("training_seconds"))),
+        *(formatting.format_compact(run.throughput), format_duration(run.seconds("training_seconds"))),
     ]
 
 
 def format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` with its update."""
-    if run.evaluated is None:
+    if (evaluation := run.posthoc_evaluation) is None:
         return formatting.format_loss(run.final_loss)
-    return f"{formatting.format_loss(run.evaluated['loss'])} (evaluated after update {run.evaluated.get('update')})"
+    return f"{formatting.format_loss(evaluation['loss'])} (evaluated after update {evaluation.get('update')})"
 
 
 def render_run_details(runs: Sequence[RunSummary]) -> Markup:
@@ -156,7 +158,7 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
             render_state_badge(run),
             f" {formatting.escape_control_characters(str(message))}" if message else "",
         ),
-        element("p.muted", formatting.escape_control_characters(str(run.place))),  # the run's folder
+        element("p.muted", formatting.escape_control_characters(str(run.display_path))),  # the run's folder
         _render_origin(run),
         EMPTY_MARKUP if is_only_run else render_metric_cards(run),
         element("h3", "How to reproduce"),
@@ -193,7 +195,7 @@ def _render_reproduction(run: RunSummary) -> Markup:
             "p.muted", "This version cannot run these settings: ", formatting.escape_control_characters(str(error))
         )
     args = shlex.join(overrides)
-    name = shlex.quote(format_override("run.name", f"{run.place.name}-again"))
+    name = shlex.quote(format_override("run.name", f"{run.display_path.name}-again"))
     return element("pre", f"{_format_commit_comment(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}")
 
 

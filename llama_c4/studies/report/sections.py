@@ -151,7 +151,7 @@ def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
     has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
     get_loss, heading = (get_final_loss, "final loss") if has_final_loss else (get_final_subset_loss, "subset loss")
     study = Study.from_runs(runs, get_loss)
-    if all(entry.seeds == 1 for entry in study.ranking):
+    if all(entry.num_seeds == 1 for entry in study.ranking):
         return EMPTY_MARKUP
     others = {}
     if any(run.training_sample_loss is not None for run in runs):
@@ -184,9 +184,9 @@ def format_ranking_cells(entry: RankingEntry | None, *, digits: int = 4) -> list
 def _format_seed_counts(recipe: Recipe) -> str:
     """Format the number of runs (for branches, of trunks), and how many of them diverged or are unfinished."""
     diverged = sum(run.is_diverged for run in recipe.runs)
-    unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)  # `draw` is a run's seeds
+    unfinished = len({run.pairing_seed for run in recipe.runs}) - len(recipe.losses)
     parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
-    count = len({run.draw for run in recipe.runs}) if recipe.runs[0].is_branch else len(recipe.runs)
+    count = len({run.pairing_seed for run in recipe.runs}) if recipe.runs[0].is_branch else len(recipe.runs)
     return ", ".join(filter(None, [formatting.format_integer(count), *parts]))
 
 

@@ -1,14 +1,13 @@
 """The study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
 
 A study is a set of runs with comparable losses, and a campaign is a multi-stage sweep. In names and output,
-`recipe` means a configuration apart from its seeds, and `noise` means seed variance.
+`recipe` means a configuration apart from its seeds, and `seed_variance` means seed variance.
 
 Backticks in the generated text delimit code spans, so `_escape_backticks` replaces them in user-supplied text.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,11 +24,12 @@ from llama_c4.studies.descriptions import (
     advise_on_contender,
     build_contrast_cells,
     describe_methods,
-    describe_noise,
     describe_power,
+    describe_variance,
     format_interval,
     format_list,
 )
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
 from llama_c4.studies.report.sections import format_predictions, score_records
@@ -46,7 +46,7 @@ from llama_c4.studies.setting_effects import (
 )
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
-from llama_c4.studies.study import Study, share_noise
+from llama_c4.studies.study import Study, share_variance
 from llama_c4.studies.table_formats import Cell, Number, Table, join_markdown_rows
 
 MAX_EFFECT_ROWS = 12
@@ -98,7 +98,7 @@ def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> l
         stage = f"stage {run.path.parent.name}" if is_campaign else ""
         groups.setdefault(", ".join(filter(None, (stage, corpus_by_path.get(run.path)))), []).append(run)
     studies = [Study.from_runs(group, name=name) for name, group in groups.items()]
-    return studies if corpus_by_path else share_noise(studies)  # seed variance depends on the corpus
+    return studies if corpus_by_path else share_variance(studies)  # seed variance depends on the corpus
 
 
 # --- prose ------------------------------------------------------------------------------------------------------------
@@ -125,21 +125,23 @@ def describe_study(study: Study) -> Iterator[tuple[str, str]]:
 
 def _describe_best(study: Study) -> str:
     best, *others = study.ranking
-    # `reach` is the half-width of the mean's 95% confidence interval (CI).
-    interval = "" if best.reach is None else f", 95% CI [{best.loss - best.reach:.4f}, {best.loss + best.reach:.4f}]"
-    text = (
-        f"{_format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {_format_seed_count(best.seeds)}"
-    )
+    interval = ""
+    if best.half_width is not None:
+        interval = f", 95% CI {format_interval((best.loss - best.half_width, best.loss + best.half_width), '.4f')}"
+    seeds = _format_seed_count(best.num_seeds)
+    text = f"{_format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {seeds}"
     if not others:
         return f"{text}. No other recipe has finished, so nothing is compared"
-    if study.noise is None:
+    if study.seed_variance is None:
         return f"{text}. The differences are not tested"
-    labels: dict[Verdict | None, list[str]] = {"equal": [], "undecided": [], "shown": []}
+    labels: dict[Verdict, list[str]] = {verdict: [] for verdict in Verdict}
     for entry in others:
-        labels[study.verdict(entry.recipe, "relevance") or "undecided"].append(_format_recipe(entry.recipe))
-    groups = {"Equivalent: ": labels["equal"], "Inconclusive: ": labels["undecided"]}
+        labels[study.verdict(entry.recipe, "relevance") or Verdict.INCONCLUSIVE].append(_format_recipe(entry.recipe))
+    groups = {"Equivalent: ": labels[Verdict.EQUIVALENT], "Inconclusive: ": labels[Verdict.INCONCLUSIVE]}
     parts = [text, *(f"{prefix}{format_list(names)}" for prefix, names in groups.items() if names)]
-    return ". ".join(parts + (["All other ranked recipes are significantly worse"] if labels["shown"] else []))
+    return ". ".join(
+        parts + (["All other ranked recipes are significantly worse"] if labels[Verdict.SIGNIFICANT] else [])
+    )
 
 
 def _suggest_next_steps(study: Study) -> Iterator[str]:
@@ -161,10 +163,14 @@ def _suggest_next_steps(study: Study) -> Iterator[str]:
 
 
 def _describe_seed_variance(study: Study) -> str:
-    if study.noise is None:
+    if study.seed_variance is None:
         return "unknown, because no recipe has two seeds with different losses"
-    text = describe_noise(study.noise, study.noise_source and _format_code(study.noise_source))
-    return f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)" if study.noise.is_uneven else text
+    text = describe_variance(study.seed_variance, study.variance_source and _format_code(study.variance_source))
+    return (
+        f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)"
+        if study.seed_variance.is_uneven
+        else text
+    )
 
 
 def _describe_selection_bias(study: Study) -> str:
@@ -175,7 +181,7 @@ def _describe_selection_bias(study: Study) -> str:
     )
     shared_seeds = {seed for entry in others for seed in study.losses[entry.recipe]}
     extra_seed_losses = [loss for seed, loss in study.losses[best.recipe].items() if seed not in shared_seeds]
-    if not 0 < len(extra_seed_losses) < best.seeds:
+    if not 0 < len(extra_seed_losses) < best.num_seeds:
         return text
     return (
         f"{text}. On seeds that no other recipe was run with, the best recipe's loss is {fmean(extra_seed_losses):.4f} "
@@ -215,7 +221,9 @@ def _describe_cost(study: Study) -> str:
 
     total = seconds(study.runs)
     text = f"{format_count(len(study.runs), 'run')}, {format_duration(total)} in total"
-    seconds_on_worse = sum(seconds(r.runs) for r in study.recipes if study.verdict(r.label, "relevance") == "shown")
+    seconds_on_worse = sum(
+        seconds(r.runs) for r in study.recipes if study.verdict(r.label, "relevance") == Verdict.SIGNIFICANT
+    )
     return f"{text}, {seconds_on_worse / total:.0%} of it on significantly worse recipes" if seconds_on_worse else text
 
 
@@ -246,10 +254,18 @@ def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
     """Format an effect for `COLUMNS`."""
     contrast = study.contrasts.get(effect.recipe)
     interval = format_interval(contrast.interval) if contrast else "unknown"
-    df, p = Number(contrast.difference.freedom if contrast else None, ".1f"), Number(effect.p, "p")
+    df, p = Number(contrast.difference.df if contrast else None, ".1f"), Number(effect.p, "p")
     value, best = _format_override(effect.setting, effect.value), _format_code(effect.best)
-    # `effect.costs` is the loss increase over the best configuration.
-    return value, best, f"{effect.costs:+.4f}", interval, str(df), str(p), str(effect.seeds), _format_result(effect)
+    return (
+        value,
+        best,
+        f"{effect.loss_increase:+.4f}",
+        interval,
+        str(df),
+        str(p),
+        str(effect.num_seeds),
+        _format_result(effect),
+    )
 
 
 def _format_result(effect: SettingEffect) -> str:
@@ -303,7 +319,7 @@ def build_table(all_studies: Sequence[Study]) -> Table:
     for study in all_studies:
         contrasts = study.contrasts
         for effect in list_effects(study):
-            numbers = Number(effect.seeds, "d"), Number(effect.costs, "+.4f")
+            numbers = Number(effect.num_seeds, "d"), Number(effect.loss_increase, "+.4f")
             test = build_contrast_cells(contrasts.get(effect.recipe))
             rows.append(
                 [study.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
@@ -355,16 +371,16 @@ def card_to_json(folder: Path, all_studies: Sequence[Study] | None = None) -> di
 
 
 def _study_to_json(study: Study) -> dict[str, Any]:
-    noise = study.noise
+    seed_variance = study.seed_variance
     losses = {} if study.is_mean else study.losses
     return {
         "name": study.name,
-        "noise": noise and nonfinite_to_none(dataclasses.asdict(noise)),
-        "recipes": [dataclasses.asdict(entry) for entry in study.ranking],
+        "noise": seed_variance and nonfinite_to_none(to_json(seed_variance)),
+        "recipes": [to_json(entry) for entry in study.ranking],
         "losses": {
             label: nonfinite_to_none({str(seed): loss for seed, loss in runs.items()}) for label, runs in losses.items()
         },
-        "claims": [dataclasses.asdict(effect) for effect in list_effects(study)],
+        "claims": [to_json(effect) for effect in list_effects(study)],
         "facts": dict(describe_study(study)),
         "warnings": study.warnings,
     }

@@ -53,8 +53,7 @@ def load_dynamics(run: RunSummary) -> RunSummary:
     rows = [part for row in rows for part in _split_secant_row(row)]
     rows += _read_analysis_results(run.path / "dynamics" / "analysis", errors)
     rows.sort(key=lambda row: row.get("targets") or 0)  # by tokens trained on
-    # `faults` holds the error messages about corrupt files.
-    return dataclasses.replace(run, metrics=Metrics.from_records((*run.records, *rows)), faults=(*run.faults, *errors))
+    return dataclasses.replace(run, metrics=Metrics.from_records((*run.records, *rows)), errors=(*run.errors, *errors))
 
 
 def subsample_rows(rows: Sequence[R]) -> list[R]:

@@ -110,7 +110,7 @@ class TaskResult:
         return f"{name}-{compute_digest([self.name, *weights, self.config_digest, self.items_digest, *encoding])}.json"
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def sort_key(self) -> tuple[bool, int]:
         """Orders a model's results on one task: those that scored a blank token come first, then the smaller ones."""
         return bool(self.merged_spaces), self.num_items
 
@@ -156,7 +156,7 @@ def read_results(path: Path, errors: list[str]) -> dict[Path, TaskResult]:
 
 def select_largest(results: Iterable[TaskResult]) -> list[TaskResult]:
     """Keep one result per checkpoint, worker, task and few-shot setting: the last among those of the highest rank."""
-    by_key = {(r.update, r.worker, r.name, r.num_fewshot): r for r in sorted(results, key=lambda r: r.rank)}
+    by_key = {(r.update, r.worker, r.name, r.num_fewshot): r for r in sorted(results, key=lambda r: r.sort_key)}
     return sorted(by_key.values(), key=lambda r: (r.update or 0, -1 if r.worker is None else r.worker, r.name))
 
 
@@ -223,7 +223,7 @@ def _select_losses(run: RunSummary, cache: TokenCache) -> RunSummary:
     num_targets = cache.validation.num_targets
     if is_own_cache and run.result.get("num_targets") == num_targets:
         return run
-    errors = [*run.faults]
+    errors = [*run.errors]
     # The validation split of the run's own cache may have been extended since training.
     folder = run.path if is_own_cache else get_results_folder(run.path, cache)
     evaluations = read_lines(folder / "evaluations.jsonl", errors)
@@ -233,5 +233,5 @@ def _select_losses(run: RunSummary, cache: TokenCache) -> RunSummary:
         result={**run.result, "loss": None},
         metrics=Metrics(lambda _: (r for r in run.metrics.read() if r.get("kind") not in own_kinds), []),
         evaluations=tuple(record for record in evaluations if record.get("num_targets") == num_targets),
-        faults=tuple(errors),
+        errors=tuple(errors),
     )

@@ -63,7 +63,7 @@ def group_by_seed(runs: Sequence[RunSummary]) -> dict[Hashable, list[RunSummary]
     """Group a recipe's runs by the seed that pairs them, dropping repeats. Only branches give groups of several."""
     groups: dict[Hashable, dict[Hashable, RunSummary]] = {}
     for run in runs:
-        groups.setdefault(run.draw, {}).setdefault(get_seeds(run.settings), run)
+        groups.setdefault(run.pairing_seed, {}).setdefault(get_seeds(run.settings), run)
     return {seed: list(group.values()) for seed, group in groups.items()}
 
 
@@ -74,7 +74,7 @@ def get_final_loss(run: RunSummary) -> float | None:
     """
     if run.is_diverged:
         return math.nan
-    evaluated = run.evaluated or {}
+    evaluated = run.posthoc_evaluation or {}
     is_final_checkpoint = evaluated.get("targets") == run.total_targets  # token counts
     if run.result.get("status") == "finished" and "update" in evaluated:
         is_final_checkpoint = evaluated["update"] == run.result.get("update")
@@ -100,7 +100,7 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
 def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
     """Format the command that gives finished runs their missing final loss; empty if no run needs it."""
     pending = [run for run in runs if run.result.get("status") == "finished" and get_final_loss(run) is None]
-    paths = [quote_path(Path(os.path.relpath(run.place))) for run in pending[:_MAX_LISTED_RUNS]]
+    paths = [quote_path(Path(os.path.relpath(run.display_path))) for run in pending[:_MAX_LISTED_RUNS]]
     paths += ["…"] if len(pending) > _MAX_LISTED_RUNS else []
     return escape_control_characters(f"llama-c4 evaluate {' '.join(paths)}") if paths else ""
 

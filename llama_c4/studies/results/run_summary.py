@@ -91,8 +91,8 @@ class Metrics:
                 self.diverged_workers.append(record.get("worker"))
             for name, values in series.get(kind, {}).items():
                 values += [record[name]] if _is_finite(record.get(name)) else []
-        rates, peaks = series["train"].values()
-        self.rate: float | None = median(rates) if rates else None
+        throughputs, peaks = series["train"].values()
+        self.throughput: float | None = median(throughputs) if throughputs else None
         self.peak_memory_bytes: int | None = max(peaks, default=None)
         self.best_subset_loss: float | None = min(series["validation"]["loss"], default=None)
 
@@ -128,11 +128,11 @@ class RunSummary:
         environment: Contents of environment.json.
         lineage: Lines of lineage.jsonl, one each time the run was started or resumed, or accepted an edit.
         metrics: The contents of metrics.jsonl.
-        faults: Error messages for corrupt data, each with its file and line.
+        errors: Error messages for corrupt data, each with its file and line.
         has_process: Whether a process holds the folder's lock; None if this machine cannot determine that.
-        seen_at: Time of the last write, in seconds since the epoch.
+        modified_at: Time of the last write, in seconds since the epoch.
         evaluations: Lines of evaluations.jsonl, one per `llama-c4 evaluate`.
-        has_state: Whether there is a checkpoint to evaluate or resume from.
+        has_checkpoint: Whether there is a checkpoint to evaluate or resume from.
         published: The original folder of a published run; otherwise None. Such a run is read through `path`, a folder
             of links to its files.
         other_settings: The entries of config.yaml that never distinguish runs: callbacks that only observe, a custom
@@ -149,11 +149,11 @@ class RunSummary:
     environment: Record
     lineage: tuple[Record, ...]
     metrics: Metrics
-    faults: tuple[str, ...]
+    errors: tuple[str, ...]
     has_process: bool | None
-    seen_at: float
+    modified_at: float
     evaluations: tuple[Record, ...] = ()
-    has_state: bool = True
+    has_checkpoint: bool = True
     published: Path | None = None
     other_settings: Mapping[str, Any] = field(default_factory=dict)
     code: Versions = field(default_factory=dict)
@@ -165,12 +165,17 @@ class RunSummary:
         return self.path.name if self.published is None else str(self.published)
 
     @property
+    def faults(self) -> tuple[str, ...]:
+        """The released name of `errors`."""
+        return self.errors
+
+    @property
     def records(self) -> tuple[Record, ...]:
         """Lines of metrics.jsonl, read on first use. NaN and infinity are restored from "<field>_nonfinite"."""
         return self.metrics.records
 
     @property
-    def place(self) -> Path:
+    def display_path(self) -> Path:
         """The folder to show to users: the original folder of a published run, otherwise `path`."""
         return self.published or self.path
 
@@ -195,12 +200,14 @@ class RunSummary:
             expects_no_checkpoint = (
                 self.settings.get("training.checkpoint_policy") == "none" or self.published is not None
             )
-            return state if state != "finished" or self.has_state or expects_no_checkpoint else "finished (no state)"
+            return (
+                state if state != "finished" or self.has_checkpoint or expects_no_checkpoint else "finished (no state)"
+            )
         return "interrupted (no process)" if self.has_process is False else f"{state}?"
 
     @property
-    def rank(self) -> tuple[bool, int, float]:
-        """A sort key: runs with a final loss, then with only a subset loss, then with none, then diverged runs."""
+    def sort_key(self) -> tuple[bool, int, float]:
+        """Orders runs with a final loss, then with only a subset loss, then with none, then diverged runs."""
         losses = (self.final_loss, self.subset_loss)
         tier, loss = next(((i, x) for i, x in enumerate(losses) if x is not None and math.isfinite(x)), (2, 0.0))
         return self.is_diverged, tier, loss
@@ -230,7 +237,7 @@ class RunSummary:
         return loss if loss is not None else self._get_latest("final_validation", "loss")
 
     @property
-    def evaluated(self) -> Record | None:
+    def posthoc_evaluation(self) -> Record | None:
         """The result of `llama-c4 evaluate` on the full validation split, for a run that has no final loss.
 
         If there are several results, this is the newest result for the latest checkpoint. Results for individual
@@ -244,7 +251,7 @@ class RunSummary:
         return max(reversed(evaluations), key=lambda record: record.get("update") or 0, default=None)
 
     @property
-    def headline(self) -> Record:
+    def main_evaluation(self) -> Record:
         """The run's main evaluation record: the final validation, or else the latest on the validation subset."""
         measured = self.metrics.last.get("final_validation") or self.metrics.last.get("validation", {})
         return self.result if self.result.get("loss") is not None else measured
@@ -279,7 +286,7 @@ class RunSummary:
         return self.settings.get(SEED_KEY)
 
     @property
-    def draw(self) -> Hashable:
+    def pairing_seed(self) -> Hashable:
         """The run's seeds, as a key for pairing runs: the seed, or (seed, data seed) if the two differ.
 
         A branch has the seeds of its trunk, because the branches of one trunk are not independent.
@@ -311,9 +318,9 @@ class RunSummary:
         return _first_not_none(self.status.get("total_targets"), self.result.get("total_targets"))
 
     @property
-    def rate(self) -> float | None:
+    def throughput(self) -> float | None:
         """Training throughput in tokens per second: the median over logging windows, which ignores a slow start."""
-        return self.metrics.rate
+        return self.metrics.throughput
 
     @property
     def peak_memory_bytes(self) -> int | None:
@@ -323,7 +330,7 @@ class RunSummary:
         """Return `training_seconds` or `elapsed_seconds` from the result, or else from the latest logging window."""
         return _first_not_none(self.result.get(field), self._get_latest("train", field))
 
-    def of_kind(self, kind: str) -> list[Record]:
+    def get_records(self, kind: str) -> list[Record]:
         """Return the records of one kind, such as `train` or `validation`."""
         return self.metrics.by_kind.get(kind, [])
 
@@ -390,11 +397,11 @@ def read_run(run_dir: Path) -> RunSummary:
         environment=read_json(run_dir / "environment.json", errors),
         lineage=read_lines(run_dir / "lineage.jsonl", errors),
         metrics=Metrics(partial(iter_lines, run_dir.absolute() / "metrics.jsonl"), errors),
-        faults=tuple(errors),
+        errors=tuple(errors),
         has_process=_has_process(run_dir, status),
-        seen_at=_last_modified_time(run_dir),
+        modified_at=_last_modified_time(run_dir),
         evaluations=evaluations,
-        has_state=bool(list_checkpoints(run_dir)),
+        has_checkpoint=bool(list_checkpoints(run_dir)),
     )
 
 

@@ -92,9 +92,9 @@ def list_branch_warnings(runs: Sequence[RunSummary]) -> list[str]:
     groups: dict[tuple[str, Hashable], list[RunSummary]] = {}
     for run in runs:
         if run.is_branch:
-            groups.setdefault((run.recipe, run.draw), []).append(run)
+            groups.setdefault((run.recipe, run.pairing_seed), []).append(run)
     dependent = next((group for group in groups.values() if len({get_seeds(run.settings) for run in group}) > 1), None)
-    if groups and len(runs) > 1 and len({run.draw for run in runs}) == 1:
+    if groups and len(runs) > 1 and len({run.pairing_seed for run in runs}) == 1:
         dependent = dependent or list(runs)
     if dependent is None:
         return []

@@ -158,7 +158,7 @@ def observe(study: Study) -> list[Observation]:
                 lr=lr,
                 losses=recipe.losses,
                 sd=recipe.sd,
-                runs=[run.place for run in recipe.runs],
+                runs=[run.display_path for run in recipe.runs],
             )
         )
     return assign_recipes(observations) if study.runs else observations

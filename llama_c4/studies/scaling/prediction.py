@@ -104,11 +104,11 @@ def select_recipes(inputs: Sequence[Observation]) -> list[Observation]:
     ]
 
 
-def predict(observations: Sequence[Observation], target: Target, *, noise: float | None = None) -> Prediction:
+def predict(observations: Sequence[Observation], target: Target, *, known_sd: float | None = None) -> Prediction:
     """Predict a target from the runs that precede it. Without a loss prediction, the result gives the reason.
 
     Args:
-        noise: Known standard deviation across seeds, which replaces the estimate.
+        known_sd: Standard deviation across seeds, which replaces the estimate.
     """
     inputs = select_inputs(observations, target.parameters, target.tokens)
     prediction = Prediction(
@@ -120,14 +120,14 @@ def predict(observations: Sequence[Observation], target: Target, *, noise: float
     if differing := find_differing_keys([run.corpus for run in (*inputs, target)]):
         reason = f"the runs and the target differ in {', '.join(differing[:3])}, so their losses are not comparable"
         return replace(prediction, reason=f"{reason}. Use one tokenizer and validation set for all sizes")
-    prediction = _add_lr(_add_loss(prediction, inputs, target, noise), inputs, target, noise)
-    if prediction.loss is not None and (miss := _check_largest_size(inputs, target, noise)):
+    prediction = _add_lr(_add_loss(prediction, inputs, target, known_sd), inputs, target, known_sd)
+    if prediction.loss is not None and (miss := _check_largest_size(inputs, target, known_sd)):
         return replace(prediction, warnings=[*prediction.warnings, miss])
     return prediction
 
 
 def predict_all(
-    observations: Sequence[Observation], targets: Sequence[Target], *, noise: float | None = None
+    observations: Sequence[Observation], targets: Sequence[Target], *, known_sd: float | None = None
 ) -> list[Prediction]:
     """Predict several targets. Raises DataError if that would take minutes."""
     if len(targets) * len(observations) > MAX_PAIRS:
@@ -135,7 +135,7 @@ def predict_all(
             f"{len(targets):,} predictions from {len(observations):,} results are too many; their product may be at "
             f"most {MAX_PAIRS:,}. Select fewer runs, or name the columns that define a recipe with --recipe-column."
         )
-    return [predict(observations, target, noise=noise) for target in targets]
+    return [predict(observations, target, known_sd=known_sd) for target in targets]
 
 
 def score(prediction: Prediction, observations: Sequence[Observation]) -> Score:
@@ -151,10 +151,10 @@ def score(prediction: Prediction, observations: Sequence[Observation]) -> Score:
     return Score(prediction, min((run.loss for run in runs), default=None))
 
 
-def back_test(observations: Sequence[Observation], *, noise: float | None = None) -> list[Score]:
+def back_test(observations: Sequence[Observation], *, known_sd: float | None = None) -> list[Score]:
     """Predict every finished recipe and size from the runs that precede it, where that is possible."""
     targets = {(run.label, run.parameters, run.tokens): run for run in observations}
-    predictions = predict_all(observations, [targets[key] for key in sorted(targets)], noise=noise)
+    predictions = predict_all(observations, [targets[key] for key in sorted(targets)], known_sd=known_sd)
     return [score(prediction, observations) for prediction in predictions if prediction.loss is not None]
 
 
@@ -194,7 +194,7 @@ def _build_ladder(runs: Sequence[Observation]) -> dict[tuple[int, int], float]:
     return {(run.parameters, run.tokens): run.loss for run in worst_first if math.isfinite(run.loss)}
 
 
-def _estimate_noise(runs: Sequence[Observation], known_sd: float | None) -> SeedVariance:
+def _estimate_variance(runs: Sequence[Observation], known_sd: float | None) -> SeedVariance:
     """Estimate the seed variance of one size, or assume the minimum if it has only single runs."""
     if sd := known_sd or min(runs, key=lambda run: run.loss).sd:
         return SeedVariance.from_sd(sd)
@@ -232,11 +232,13 @@ def _list_ladders(inputs: Sequence[Observation], target: Target) -> list[tuple[L
     return ladders
 
 
-def _add_loss(prediction: Prediction, inputs: Sequence[Observation], target: Target, noise: float | None) -> Prediction:
+def _add_loss(
+    prediction: Prediction, inputs: Sequence[Observation], target: Target, known_sd: float | None
+) -> Prediction:
     if not inputs:
         return replace(prediction, reason="no smaller or shorter run has finished. Run two smaller sizes first")
     largest = [run for run in inputs if run.parameters == inputs[-1].parameters]
-    seed_sd, reason = max(scaling.MIN_SEED_SD, _estimate_noise(largest, noise).spread), ""
+    seed_sd, reason = max(scaling.MIN_SEED_SD, _estimate_variance(largest, known_sd).sd), ""
     try:
         for ladder, notes in _list_ladders(inputs, target):
             try:
@@ -292,14 +294,14 @@ def _list_exceeded_limits(target: Target, sizes: Sequence[int]) -> list[str]:
     return [limit for limit, is_exceeded in exceeded.items() if is_exceeded]
 
 
-def _check_largest_size(inputs: Sequence[Observation], target: Target, noise: float | None) -> str | None:
+def _check_largest_size(inputs: Sequence[Observation], target: Target, known_sd: float | None) -> str | None:
     """Predict the recipe's largest finished run from the runs below it, and describe a miss."""
     own = [run for run in inputs if run.label == target.label]
     if not own:
         return None
     run = own[-1]
     blank = Prediction(recipe=run.label, parameters=run.parameters, tokens=run.tokens)
-    check = score(_add_loss(blank, select_inputs(inputs, run.parameters, run.tokens), run, noise), own)
+    check = score(_add_loss(blank, select_inputs(inputs, run.parameters, run.tokens), run, known_sd), own)
     if check.is_inside is not False:
         return None
     return (
@@ -308,7 +310,9 @@ def _check_largest_size(inputs: Sequence[Observation], target: Target, noise: fl
     )
 
 
-def _add_lr(prediction: Prediction, inputs: Sequence[Observation], target: Target, noise: float | None) -> Prediction:
+def _add_lr(
+    prediction: Prediction, inputs: Sequence[Observation], target: Target, known_sd: float | None
+) -> Prediction:
     """Add the best learning rate, from each size's closest sweep with the target's optimizer, batch size and D/N."""
 
     def count_differences(run: Observation) -> int:
@@ -328,7 +332,7 @@ def _add_lr(prediction: Prediction, inputs: Sequence[Observation], target: Targe
             continue
         runs = min(grids, key=lambda runs: (count_differences(runs[0]), min(run.loss for run in runs)))
         losses = {run.lr: run.losses for run in sorted(runs, key=lambda run: (run.lr or 0, -run.loss)) if run.lr}
-        fit = fit_optimum(losses, _estimate_noise(runs, noise))
+        fit = fit_optimum(losses, _estimate_variance(runs, known_sd))
         if fit and (optimum := scaling.estimate_log_optimum(fit, losses)):
             log_optima[size] = optimum
         elif fit:

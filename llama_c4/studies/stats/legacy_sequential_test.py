@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from statistics import fmean
 from typing import ClassVar, Literal
 
 import numpy as np
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.distributions import build_scale_quadrature, find_root
 from llama_c4.studies.stats.seed_variance import SeedVariance
 
@@ -61,39 +62,39 @@ class Judgement:
 
 @dataclass(frozen=True)
 class LegacyRule:
-    """The unpaired test of changes against one baseline. The field names are keys in trials.json.
+    """The unpaired test of changes against one baseline.
 
     Attributes:
         mean: Mean loss of the baseline, in nats per token.
-        runs: Number of baseline runs.
-        noise: Standard deviation across the seeds of a configuration.
-        freedom: Degrees of freedom of `noise`.
-        factor: The final threshold `a`, in standard deviations.
-        most_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands for
-            the mean of `most_runs` / 4 runs.
+        baseline_runs: Number of baseline runs.
+        sd: Standard deviation across the seeds of a configuration.
+        df: Degrees of freedom of `sd`.
+        final_threshold: The final threshold `a`, in standard deviations.
+        max_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands for
+            the mean of `max_runs` / 4 runs.
     """
 
     mean: float
-    runs: int
-    noise: float
-    freedom: float
-    factor: float
-    most_runs: int = RUNS_PER_CHANGE
-    confirm: ClassVar[int] = 0  # unlike `SequentialRule`, this rule never retests a gain on new seeds
+    baseline_runs: int = field(metadata=json_key("runs"))
+    sd: float = field(metadata=json_key("noise"))
+    df: float = field(metadata=json_key("freedom"))
+    final_threshold: float = field(metadata=json_key("factor"))
+    max_runs: int = field(default=RUNS_PER_CHANGE, metadata=json_key("most_runs"))
+    confirm_seeds: ClassVar[int] = 0  # unlike `SequentialRule`, this rule never retests a gain on new seeds
 
     @classmethod
     def plan(
-        cls, mean: float, runs: int, seed_variance: SeedVariance, *, most_runs: int, changes: int, risk: float
+        cls, mean: float, runs: int, seed_variance: SeedVariance, *, max_runs: int, changes: int, risk: float
     ) -> LegacyRule:
         """Choose the final threshold so that the family-wise error rate over `changes` tests is at most `risk`."""
-        factor = find_final_threshold(runs / (most_runs // 4), seed_variance.spread_freedom, changes, risk)
-        return cls(mean, runs, seed_variance.spread, seed_variance.spread_freedom, factor, most_runs)
+        final_threshold = find_final_threshold(runs / (max_runs // 4), seed_variance.df, changes, risk)
+        return cls(mean, runs, seed_variance.sd, seed_variance.df, final_threshold, max_runs)
 
     def judge(self, losses: Sequence[float]) -> Judgement:
         """Judge a change by the final losses of its runs, given in the order in which they were analyzed."""
-        runs_per_quarter, judgement = self.most_runs // 4, Judgement("again")
-        standard_error = self.noise / math.sqrt(runs_per_quarter)
-        for quarters, threshold in ((1, FIRST_THRESHOLD), (2, SECOND_THRESHOLD), (4, self.factor)):
+        runs_per_quarter, judgement = self.max_runs // 4, Judgement("again")
+        standard_error = self.sd / math.sqrt(runs_per_quarter)
+        for quarters, threshold in ((1, FIRST_THRESHOLD), (2, SECOND_THRESHOLD), (4, self.final_threshold)):
             runs = runs_per_quarter * quarters
             if len(losses) < runs:
                 return Judgement("again", judgement.runs, judgement.gain, judgement.critical_gain, runs - len(losses))
@@ -105,15 +106,15 @@ class LegacyRule:
 
     def risk_spent(self, changes: int) -> float:
         """Compute the probability of any false positive among `changes` ineffective changes."""
-        return family_wise_error_rate(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
+        return family_wise_error_rate(self.final_threshold, self.baseline_runs / (self.max_runs // 4), self.df, changes)
 
     @property
     def half_power_gain(self) -> float:
         """The true gain that is detected with 50% power, in nats per token."""
-        runs_per_quarter = self.most_runs // 4
+        runs_per_quarter = self.max_runs // 4
         return (
-            _find_half_power_gain(self.factor, self.runs / runs_per_quarter, self.freedom)
-            * self.noise
+            _find_half_power_gain(self.final_threshold, self.baseline_runs / runs_per_quarter, self.df)
+            * self.sd
             / math.sqrt(runs_per_quarter)
         )
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import cache, cached_property
 from statistics import fmean
 from typing import Literal
@@ -23,9 +24,15 @@ from llama_c4.studies.stats.distributions import (
 from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, select_non_diverged_recipes
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
 
-Verdict = Literal["shown", "equal", "undecided"]
-"""JSON values for significant, equivalent and inconclusive."""
 Rule = Literal["significance", "relevance"]
+
+
+class Verdict(StrEnum):
+    """The result of a test, with its value in JSON."""
+
+    SIGNIFICANT = "shown"
+    EQUIVALENT = "equal"
+    INCONCLUSIVE = "undecided"
 
 
 @dataclass(frozen=True)
@@ -36,25 +43,25 @@ class Contrast:
     configurations, it has no effect.
 
     Attributes:
-        recipes: Number of configurations that are compared.
+        num_recipes: Number of configurations that are compared.
     """
 
     difference: Difference
-    recipes: int
+    num_recipes: int
 
     @cached_property
     def interval(self) -> tuple[float, float]:
         """The simultaneous 95% confidence interval."""
-        half_width = tukey_critical(self.recipes, self.difference.freedom) * self.difference.error
+        half_width = tukey_critical(self.num_recipes, self.difference.df) * self.difference.standard_error
         return self.difference.mean - half_width, self.difference.mean + half_width
 
     @cached_property
     def p(self) -> float:
         """The adjusted two-sided p-value."""
-        return tukey_tail(self.difference.t, self.recipes, self.difference.freedom)
+        return tukey_tail(self.difference.t, self.num_recipes, self.difference.df)
 
-    def verdict(self, tie: float = DEFAULT_TIE_MARGIN, rule: Rule = "significance") -> Verdict:
-        """Classify the difference: significant if `interval` excludes 0, equivalent if it is within ±`tie`.
+    def verdict(self, equivalence_margin: float = DEFAULT_TIE_MARGIN, rule: Rule = "significance") -> Verdict:
+        """Classify the difference: significant if `interval` excludes 0, equivalent if within ±`equivalence_margin`.
 
         Args:
             rule: Decides the case in which both hold. With `relevance`, the difference is equivalent. With
@@ -63,9 +70,11 @@ class Contrast:
         """
         is_significant = self.interval[0] > 0 or self.interval[1] < 0
         if is_significant and rule == "significance":
-            return "shown"
-        bounds = self.difference.interval(0.9) if rule == "significance" and self.recipes == 2 else self.interval
-        return "equal" if max(map(abs, bounds)) <= tie else "shown" if is_significant else "undecided"
+            return Verdict.SIGNIFICANT
+        bounds = self.difference.interval(0.9) if rule == "significance" and self.num_recipes == 2 else self.interval
+        if max(map(abs, bounds)) <= equivalence_margin:
+            return Verdict.EQUIVALENT
+        return Verdict.SIGNIFICANT if is_significant else Verdict.INCONCLUSIVE
 
 
 def order_by_mean(losses: Losses) -> list[str]:
@@ -89,13 +98,13 @@ def select_best_subset(losses: Losses, seed_variance: SeedVariance) -> list[str]
     excluded = set()
     for name, contrast in contrast_with_best(losses, seed_variance).items():
         diff = contrast.difference
-        if diff.t > max(gupta_critical(contrast.recipes, diff.freedom), t_quantile(0.975, diff.freedom)):
+        if diff.t > max(gupta_critical(contrast.num_recipes, diff.df), t_quantile(0.975, diff.df)):
             excluded.add(name)
     return [name for name in order_by_mean(losses) if name not in excluded]
 
 
 @cache
-def gupta_critical(num_configs: int, df: float) -> float:
+def gupta_critical(num_recipes: int, df: float) -> float:
     """Compute Dunnett's one-sided critical value: the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_df / df)."""
     from scipy.special import ndtr
 
@@ -105,15 +114,15 @@ def gupta_critical(num_configs: int, df: float) -> float:
     density /= density.sum()
 
     def excess_coverage(t: float) -> float:
-        return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (num_configs - 1) @ density) - 0.95
+        return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (num_recipes - 1) @ density) - 0.95
 
     return find_root(excess_coverage, 1.0, 8 * t_quantile(0.975, df))
 
 
-def compute_selection_bias(num_configs: int, num_seeds: int, sd: float) -> float:
+def compute_selection_bias(num_recipes: int, num_seeds: int, sd: float) -> float:
     """Compute the selection bias: how far the lowest mean of equally good configurations is below their true loss."""
     from scipy.special import ndtr
 
     z = np.linspace(-9, 9, 3601)
-    expected_max = np.diff(ndtr(z) ** num_configs) @ (z[1:] + z[:-1]) / 2
+    expected_max = np.diff(ndtr(z) ** num_recipes) @ (z[1:] + z[:-1]) / 2
     return float(expected_max) * sd / math.sqrt(num_seeds)

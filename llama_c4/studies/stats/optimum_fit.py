@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from statistics import NormalDist
 from typing import Any
 
 import numpy as np
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.studies.stats.multiple_comparisons import select_best_subset
 from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
@@ -146,7 +147,7 @@ class FittedMinimum:
 
     Attributes:
         interval: 95% CI of the optimum.
-        plateau: Range in which the fitted loss is within `tie` (see `fit_optimum`) of the minimum.
+        plateau: Range in which the fitted loss is within `equivalence_margin` (see `fit_optimum`) of the minimum.
     """
 
     curve: Curve
@@ -183,7 +184,7 @@ def fit_optimum(
     losses_by_value: LossesByValue,
     seed_variance: SeedVariance | None,
     *,
-    tie: float = DEFAULT_TIE_MARGIN,
+    equivalence_margin: float = DEFAULT_TIE_MARGIN,
     scale: Scale = LOG_SCALE,
 ) -> OptimumFit | None:
     """Estimate the optimum of a hyperparameter.
@@ -191,7 +192,7 @@ def fit_optimum(
     Args:
         losses_by_value: Losses of runs in which all other settings are equal.
         seed_variance: If None, no curve is fitted and the value with the lowest mean is taken as best.
-        tie: Equivalence margin: smaller loss differences are negligible. In nats per token.
+        equivalence_margin: Smaller loss differences are negligible. In nats per token.
         scale: The axis on which the curve is fitted.
 
     Returns:
@@ -211,7 +212,9 @@ def fit_optimum(
     )
     interval = _get_or_none(values, min(contenders) - 1), _get_or_none(values, max(contenders) + 1)
     minimum = (
-        None if seed_variance is None else _fit_minimum(losses_by_value, means, best_index, seed_variance, tie, scale)
+        None
+        if seed_variance is None
+        else _fit_minimum(losses_by_value, means, best_index, seed_variance, equivalence_margin, scale)
     )
     if minimum:
         # The slope is imprecise at the ends of the fit, so a significantly worse value can give a tighter bound.
@@ -270,7 +273,7 @@ def _fit_minimum(
         losses_by_value[value].keys() == losses_by_value[window[0]].keys() for value in window
     )
     variances = [
-        seed_variance.sigma**2 if is_paired else seed_variance.variance(losses_by_value[value].values()).value
+        seed_variance.residual_sd**2 if is_paired else seed_variance.variance(losses_by_value[value].values()).value
         for value in window
     ]
     if min(variances) == 0:
@@ -279,7 +282,7 @@ def _fit_minimum(
         math.sqrt(variance / len(losses_by_value[value])) for variance, value in zip(variances, window, strict=True)
     ]
     losses = [means[index] for index in range(first, last + 1)]
-    df = seed_variance.freedom if is_paired else seed_variance.spread_freedom  # degrees of freedom
+    df = seed_variance.residual_df if is_paired else seed_variance.df  # degrees of freedom
     critical_t, parabola = t_quantile(0.975, df), fit_polynomial(x, losses, errors)
     if parabola.curvature < critical_t:
         return None
@@ -341,21 +344,21 @@ _Z_95 = NormalDist().inv_cdf(0.975)
 
 @dataclass(frozen=True)
 class Transfer:
-    """The scaling of an optimum with model size. The field names are JSON keys.
+    """The scaling of an optimum with model size.
 
     Attributes:
         sizes: Parameter counts N, ascending.
         slope: The exponent b.
         interval: 95% confidence interval (CI) of b.
-        cost: Loss increase from using the smallest model's optimum for the largest model, in nats per token.
-        most: Upper bound of the 95% CI of `cost`, in nats per token.
+        loss_increase: Loss increase from using the smallest model's optimum for the largest model, in nats per token.
+        max_loss_increase: Upper bound of the 95% CI of `loss_increase`, in nats per token.
     """
 
     sizes: tuple[int, ...]
     slope: float
     interval: tuple[float, float]
-    cost: float
-    most: float
+    loss_increase: float = field(metadata=json_key("cost"))
+    max_loss_increase: float = field(metadata=json_key("most"))
 
 
 def fit_transfer(minima: Mapping[int, FittedMinimum]) -> Transfer | None:

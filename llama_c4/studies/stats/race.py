@@ -31,12 +31,13 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
 
 DEFAULT_RISK = 0.05
@@ -45,17 +46,17 @@ DEFAULT_RISK = 0.05
 
 @dataclass(frozen=True)
 class Elimination:
-    """The reason for a configuration's elimination. The field names are JSON keys.
+    """The reason for a configuration's elimination.
 
     Attributes:
         by: The configurations that beat it, best first.
-        behind: Its mean loss minus the mean loss of the worst configuration in `by`, in nats per token.
-        needed: The elimination margin W(n) that `behind` exceeded.
+        gap: Its mean loss minus the mean loss of the worst configuration in `by`, in nats per token.
+        margin: The elimination margin W(n) that `gap` exceeded.
     """
 
     by: tuple[str, ...]
-    behind: float
-    needed: float
+    gap: float = field(metadata=json_key("behind"))
+    margin: float = field(metadata=json_key("needed"))
 
 
 @dataclass(frozen=True)
@@ -66,27 +67,27 @@ class Race:
         top: m, the number of configurations to select.
         tie: Indifference zone: smaller differences need not be resolved. In nats per token.
         risk: Allowed probability of eliminating a true best configuration.
-        noise: The seed variance.
+        seed_variance: The seed variance.
         initial_losses: The losses in the first round, all finite.
     """
 
     top: int
     tie: float
     risk: float
-    noise: SeedVariance
+    seed_variance: SeedVariance
     initial_losses: Losses
 
     @classmethod
     def begin(
-        cls, initial_losses: Losses, *, top: int, tie: float, risk: float, noise: SeedVariance | None = None
+        cls, initial_losses: Losses, *, top: int, tie: float, risk: float, seed_variance: SeedVariance | None = None
     ) -> Race:
         """Start a race of configurations that share at least two seeds. The class docstring describes the arguments.
 
-        If `noise` (a seed variance from other runs) is None, the variance is pooled over all configurations or, if
-        their variances differ significantly, only over the configurations near the best.
+        If `seed_variance` (a seed variance from other runs) is None, the variance is pooled over all configurations or,
+        if their variances differ significantly, only over the configurations near the best.
         """
-        estimate = noise or estimate_pooled_variance(initial_losses, near=math.inf)
-        if noise is None and _fails_levene(initial_losses):
+        estimate = seed_variance or estimate_pooled_variance(initial_losses, near=math.inf)
+        if seed_variance is None and _fails_levene(initial_losses):
             estimate = estimate_pooled_variance(initial_losses)
         assert estimate is not None
         return cls(top, tie, risk, estimate, initial_losses)
@@ -94,11 +95,11 @@ class Race:
     @property
     def h2(self) -> float:
         """The Kim-Nelson constant h² of this race."""
-        return compute_h2(len(self.initial_losses), self.top, self.noise.freedom, self.risk)
+        return compute_h2(len(self.initial_losses), self.top, self.seed_variance.residual_df, self.risk)
 
     def pooled_margin(self, num_seeds: int) -> float:
         """Compute the elimination margin W(n) for n = `num_seeds`, using the pooled variance."""
-        return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, num_seeds))
+        return float(elimination_margin(self.h2, 2 * self.seed_variance.residual_sd**2, self.tie, num_seeds))
 
     def eliminate(self, losses: Losses) -> dict[str, Elimination]:
         """Run an elimination round and return the eliminated configurations.
@@ -114,7 +115,7 @@ class Race:
         )
         pair_variance = np.var(initial[:, None] - initial, axis=2, ddof=1)
         gaps = sorted_means[:, None] - sorted_means
-        variance = np.maximum(2 * self.noise.sigma**2, pair_variance)
+        variance = np.maximum(2 * self.seed_variance.residual_sd**2, pair_variance)
         margins = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
         eliminated = {}
         for index, name in enumerate(names):
@@ -145,11 +146,11 @@ def elimination_margin(h2: float, variance: Any, indifference_zone: float, num_s
     return np.maximum(0, h2 * variance / (2 * indifference_zone * num_seeds) - indifference_zone / 2)
 
 
-def compute_h2(num_configs: int, num_best: int, df: float, risk: float) -> float:
+def compute_h2(num_recipes: int, num_best: int, df: float, risk: float) -> float:
     """Compute the Kim-Nelson constant h² (see the module docstring); 0 if no configuration needs to be eliminated."""
-    if num_configs <= num_best:
+    if num_recipes <= num_best:
         return 0.0
-    log_term = 2 * math.log(num_best * (num_configs - num_best) / (2 * risk))
+    log_term = 2 * math.log(num_best * (num_recipes - num_best) / (2 * risk))
     return log_term if math.isinf(df) else df * math.expm1(log_term / df)
 
 
@@ -176,7 +177,7 @@ class RaceRisk:
 
 
 def estimate_risk(
-    num_configs: int,
+    num_recipes: int,
     seeds_per_round: Sequence[int],
     seed_variance: SeedVariance,
     *,
@@ -188,7 +189,7 @@ def estimate_risk(
     """Estimate the risk of a race by simulation.
 
     Args:
-        num_configs: Number of configurations, more than `top`.
+        num_recipes: Number of configurations, more than `top`.
         seeds_per_round: Cumulative number of seeds per configuration in each elimination round.
         seed_variance: The true variance in the simulation. Each simulated race estimates it with the same degrees of
             freedom.
@@ -197,19 +198,21 @@ def estimate_risk(
         tie: Smallest loss difference that matters (the indifference zone), in nats per token.
         target: The allowed risk.
     """
-    true_means = np.where(np.arange(num_configs) < top, 0.0, tie)
-    df = seed_variance.freedom
-    h2 = compute_h2(num_configs, top, df, target)  # the constant h² that sets the width of the elimination margin
+    true_means = np.where(np.arange(num_recipes) < top, 0.0, tie)
+    df = seed_variance.residual_df
+    h2 = compute_h2(num_recipes, top, df, target)  # the constant h² that sets the width of the elimination margin
 
     def simulate_worst_ranks(seed_counts: Sequence[int]) -> np.ndarray:
         """Simulate the final rank of the worst-ranked truly best configuration, [races]; inf if one was eliminated."""
         rng = np.random.default_rng(0)
-        variance = 2 * seed_variance.sigma**2 * (1.0 if math.isinf(df) else rng.chisquare(df, (_NUM_RACES, 1)) / df)
-        loss_sums, previous_count = np.zeros((_NUM_RACES, num_configs)), 0
+        variance = (
+            2 * seed_variance.residual_sd**2 * (1.0 if math.isinf(df) else rng.chisquare(df, (_NUM_RACES, 1)) / df)
+        )
+        loss_sums, previous_count = np.zeros((_NUM_RACES, num_recipes)), 0
         for count in seed_counts:
             loss_sums += rng.normal(
                 (count - previous_count) * true_means,
-                seed_variance.sigma * math.sqrt(count - previous_count),
+                seed_variance.residual_sd * math.sqrt(count - previous_count),
                 loss_sums.shape,
             )
             reference = np.partition(loss_sums, top - 1, axis=1)[:, [top - 1]]
@@ -223,7 +226,7 @@ def estimate_risk(
     if total <= target:
         return RaceRisk(total)
     sufficient_carry = next(
-        (count for count in range(carry, num_configs + 1) if np.mean(ranks > count) <= target), None
+        (count for count in range(carry, num_recipes + 1) if np.mean(ranks > count) <= target), None
     )
     candidate_seed_counts = range(seeds_per_round[-1] + 1, _MAX_SEEDS + 1)
     index = bisect_left(

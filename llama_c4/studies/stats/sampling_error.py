@@ -29,19 +29,20 @@ _MAX_AUTOCORRELATION = 0.1
 
 
 @dataclass(frozen=True)
-class EvaluationNoise:
+class SamplingError:
     """The sampling error from the validation text.
 
     Attributes:
-        error: Standard error of the loss difference, in nats per token. More text reduces it; more seeds do not.
+        standard_error: Standard error of the loss difference, in nats per token. More text reduces it; more seeds do
+            not.
         num_segments: B, the number of segments in the estimate.
     """
 
-    error: float
+    standard_error: float
     num_segments: int
 
 
-def estimate_evaluation_noise(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.ndarray]) -> EvaluationNoise | None:
+def estimate_sampling_error(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.ndarray]) -> SamplingError | None:
     """Estimate the standard error that the validation text adds to the difference of two configurations' mean losses.
 
     With m = Σ d_b / Σ n_b, the error of this ratio estimator is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
@@ -67,7 +68,7 @@ def estimate_evaluation_noise(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.
     ):
         residuals = np.add.reduceat(residuals, range(0, len(residuals), _MERGED_SEGMENTS))
     num_segments = len(residuals)
-    return EvaluationNoise(
+    return SamplingError(
         math.sqrt(num_segments / (num_segments - 1) * np.dot(residuals, residuals)) / n.sum(), num_segments
     )
 
@@ -77,14 +78,16 @@ def _compute_cumulative_loss(segment_ends: np.ndarray, run: np.ndarray) -> np.nd
     return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), segment_ends)]
 
 
-def add_evaluation_noise(diff: Difference, text_error: EvaluationNoise) -> tuple[float, float]:
+def add_sampling_error(diff: Difference, sampling_error: SamplingError) -> tuple[float, float]:
     """Compute the 95% confidence interval of a difference, including seed variance and the text's sampling error.
 
     The two half-widths are added in quadrature. We do not sum the variances and use Welch-Satterthwaite degrees of
     freedom, because with two seeds that could make the interval narrower than the seed-only interval.
     """
     low, high = diff.interval()
-    half_width = math.hypot((high - low) / 2, t_quantile(0.975, text_error.num_segments - 1) * text_error.error)
+    half_width = math.hypot(
+        (high - low) / 2, t_quantile(0.975, sampling_error.num_segments - 1) * sampling_error.standard_error
+    )
     return diff.mean - half_width, diff.mean + half_width
 
 

@@ -1,9 +1,9 @@
 """Estimate the variance of the final loss across seeds, sharing information between configurations.
 
-In names, `noise` means this seed variance, and `recipe` means a configuration apart from its seeds. With configuration
-i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token. `estimate_moderated_variance`
-gives each configuration a separate variance, shrunk towards a robust prior. `estimate_pooled_variance` assumes that all
-variances are equal.
+In names, `seed_variance` means this seed variance, and `recipe` means a configuration apart from its seeds. With
+configuration i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token.
+`estimate_moderated_variance` gives each configuration a separate variance, shrunk towards a robust prior.
+`estimate_pooled_variance` assumes that all variances are equal.
 
 Split the variance of the final loss between initialization and data order, by a two-way random-effects ANOVA.
 
@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.distributions import f_tail, t_quantile
 
 Losses = Mapping[str, Mapping[Any, float]]
@@ -47,61 +48,61 @@ class Variance(NamedTuple):
 
 @dataclass(frozen=True)
 class SeedVariance:
-    """The variation of the final loss across seeds. The field names are JSON keys.
+    """The variation of the final loss across seeds.
 
     Attributes:
-        sigma: Residual standard deviation (sd) after removing the configuration and seed effects.
-        freedom: Degrees of freedom of `sigma`.
-        spread: The sd across seeds, including the seed effect: the prior sd if `is_moderated`, else the pooled sd.
-        spread_freedom: Degrees of freedom of `spread`.
-        seed_ratio: F statistic of the seed effect; NaN if the configurations share too few seeds.
-        share: Fraction of the variance that the seed explains (intraclass correlation).
-        recipes: Number of configurations in the estimate.
+        residual_sd: Residual standard deviation (sd) after removing the configuration and seed effects.
+        residual_df: Degrees of freedom of `residual_sd`.
+        sd: The sd across seeds, including the seed effect: the prior sd if `is_moderated`, else the pooled sd.
+        df: Degrees of freedom of `sd`.
+        seed_f_statistic: F statistic of the seed effect; NaN if the configurations share too few seeds.
+        seed_fraction: Fraction of the variance that the seed explains (intraclass correlation).
+        num_recipes: Number of configurations in the estimate.
         is_uneven: Whether the configurations' variances differ (Bartlett's test at `PRETEST_LEVEL`).
-        is_moderated: Whether `spread` is a prior for per-configuration variances rather than the sd of every
+        is_moderated: Whether `sd` is a prior for per-configuration variances rather than the sd of every
             configuration.
     """
 
-    sigma: float
-    freedom: float
-    spread: float
-    spread_freedom: float
-    seed_ratio: float = math.nan
-    share: float = 0.0
-    recipes: int = 1
+    residual_sd: float = field(metadata=json_key("sigma"))
+    residual_df: float = field(metadata=json_key("freedom"))
+    sd: float = field(metadata=json_key("spread"))
+    df: float = field(metadata=json_key("spread_freedom"))
+    seed_f_statistic: float = field(default=math.nan, metadata=json_key("seed_ratio"))
+    seed_fraction: float = field(default=0.0, metadata=json_key("share"))
+    num_recipes: int = field(default=1, metadata=json_key("recipes"))
     is_uneven: bool = False
     is_moderated: bool = False
 
     @classmethod
-    def from_sd(cls, sigma: float, df: float = math.inf) -> SeedVariance:
+    def from_sd(cls, sd: float, df: float = math.inf) -> SeedVariance:
         """Wrap an sd that was measured elsewhere and applies to every configuration."""
-        return cls(sigma, df, sigma, df)
+        return cls(sd, df, sd, df)
 
     @property
-    def has_reliable_sigma(self) -> bool:
-        """Whether `sigma` has enough degrees of freedom to be useful."""
-        return self.freedom >= 4
+    def has_reliable_residual(self) -> bool:
+        """Whether `residual_sd` has enough degrees of freedom to be useful."""
+        return self.residual_df >= 4
 
     @property
     def has_seed_effect(self) -> bool:
         """Whether runs with the same seed are clearly correlated (F-test at `PRETEST_LEVEL`)."""
-        if not self.has_reliable_sigma or math.isnan(self.seed_ratio):
+        if not self.has_reliable_residual or math.isnan(self.seed_f_statistic):
             return False
-        return f_tail(self.seed_ratio, self.spread_freedom - self.freedom, self.freedom) < PRETEST_LEVEL
+        return f_tail(self.seed_f_statistic, self.df - self.residual_df, self.residual_df) < PRETEST_LEVEL
 
     @property
     def independent_sd(self) -> float:
         """The sd of the component of a loss that is independent of other runs with the same seed."""
-        return self.sigma if self.has_seed_effect else self.spread
+        return self.residual_sd if self.has_seed_effect else self.sd
 
     def variance(self, losses: Collection[float]) -> Variance:
         """Estimate the variance across seeds of the configuration with these losses (one or more, all finite)."""
-        shared = Variance(self.spread**2, self.spread_freedom)
+        shared = Variance(self.sd**2, self.df)
         return moderate(sample_variance(losses), shared) if self.is_moderated else shared
 
     def half_width(self, num_seeds: int) -> float:
-        """Compute the half-width of the 95% confidence interval of a mean over `num_seeds` runs with sd `spread`."""
-        return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(num_seeds)
+        """Compute the half-width of the 95% confidence interval of a mean over `num_seeds` runs with sd `sd`."""
+        return t_quantile(0.975, self.df) * self.sd / math.sqrt(num_seeds)
 
 
 def select_non_diverged_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
@@ -156,12 +157,12 @@ def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
                 continue
         reference.append(runs)
         total_squares, total_df = total_squares + variance * df, total_df + df
-    noise = replace(_fit_anova(reference), is_moderated=True)
+    estimate = replace(_fit_anova(reference), is_moderated=True)
     if len(reference) < 3:
-        return noise
+        return estimate
     variances, dfs = np.array([sample_variance(runs.values()) for runs in reference]).T
     prior = np.median(np.repeat(variances * dfs / chdtri(dfs, 0.5), dfs.astype(int)))
-    return replace(noise, spread=math.sqrt(prior))
+    return replace(estimate, sd=math.sqrt(prior))
 
 
 def estimate_pooled_variance(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> SeedVariance | None:
@@ -186,8 +187,8 @@ def pool_reported_sds(
     cutoff = min(replicated)[0] + near
     reference = [(sd, df) for mean, sd, df in replicated if mean <= cutoff]
     total_df = sum(df for _, df in reference)
-    noise = SeedVariance.from_sd(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
-    return replace(noise, recipes=len(reference))
+    estimate = SeedVariance.from_sd(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
+    return replace(estimate, num_recipes=len(reference))
 
 
 def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
@@ -208,15 +209,15 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
 
     y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
     within_squares, within_df = float(y @ y), len(y) - len(recipes)
-    noise = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
-    noise = replace(noise, recipes=len(recipes), is_uneven=_variances_differ(recipes))
+    estimate = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
+    estimate = replace(estimate, num_recipes=len(recipes), is_uneven=_variances_differ(recipes))
 
     # Each connected set of configurations and seeds has one seed effect that is not identifiable.
     num_nodes = len(recipes) + len(index_by_seed)
     graph = csr_matrix((np.ones(len(y)), (recipe_index, len(recipes) + seed_index)), shape=(num_nodes, num_nodes))
     seed_df = len(index_by_seed) - int(connected_components(graph, directed=False, return_labels=False))
     if seed_df == within_df:
-        return noise
+        return estimate
     design = LinearOperator(
         (len(y), len(index_by_seed)),
         matvec=lambda effects: center(effects[seed_index]),
@@ -228,11 +229,11 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     variance, seed_mean_square = residual_squares / residual_df, max(0.0, within_squares - residual_squares) / seed_df
     seed_effect_variance = max(0.0, (seed_mean_square - variance) / (len(y) / len(index_by_seed)))
     return replace(
-        noise,
-        sigma=math.sqrt(variance),
-        freedom=residual_df,
-        seed_ratio=seed_mean_square / variance if variance else math.inf,
-        share=seed_effect_variance / (seed_effect_variance + variance) if seed_effect_variance else 0.0,
+        estimate,
+        residual_sd=math.sqrt(variance),
+        residual_df=residual_df,
+        seed_f_statistic=seed_mean_square / variance if variance else math.inf,
+        seed_fraction=seed_effect_variance / (seed_effect_variance + variance) if seed_effect_variance else 0.0,
     )
 
 

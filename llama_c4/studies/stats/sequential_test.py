@@ -21,12 +21,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from statistics import fmean
 
 import numpy as np
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.distributions import build_scale_quadrature, t_quantile
 from llama_c4.studies.stats.legacy_sequential_test import LegacyRule, Verdict
 
@@ -49,7 +50,7 @@ class GainTest:
     Attributes:
         runs: Number of the change's runs that the test uses.
         gain: Baseline loss minus the loss of the change, in nats per token.
-        error: Standard error of the gain.
+        standard_error: Standard error of the gain.
         alpha: Significance level.
         min_gain: Smaller gains fail regardless of their p-value.
     """
@@ -57,14 +58,14 @@ class GainTest:
     name: str
     runs: int
     gain: float
-    error: float
+    standard_error: float
     df: float
     alpha: float
     min_gain: float = 0.0
 
     @property
     def t(self) -> float:
-        return self.gain / self.error
+        return self.gain / self.standard_error
 
     @property
     def p(self) -> float:
@@ -77,12 +78,12 @@ class GainTest:
     @property
     def critical_gain(self) -> float:
         """The gain above which the test passes."""
-        return max(self.min_gain, t_quantile(1 - self.alpha, self.df) * self.error)
+        return max(self.min_gain, t_quantile(1 - self.alpha, self.df) * self.standard_error)
 
     @property
     def interval(self) -> tuple[float, float]:
         """The two-sided 95% confidence interval of the gain, not adjusted for selection or early stopping."""
-        half_width = t_quantile(0.975, self.df) * self.error
+        half_width = t_quantile(0.975, self.df) * self.standard_error
         return self.gain - half_width, self.gain + half_width
 
 
@@ -106,23 +107,23 @@ class Decision:
 
 @dataclass(frozen=True)
 class SequentialRule:
-    """The tests of changes against one baseline. The field names are keys in trials.json.
+    """The tests of changes against one baseline.
 
     Attributes:
         baseline: Seed → final loss, in nats per token.
-        noise: Standard deviation of the baseline's loss across seeds.
-        freedom: Degrees of freedom of `noise`.
-        most_runs: Maximum runs per change, not counting confirmation seeds; a multiple of 4.
-        confirm: Number of confirmation seeds; 0 for none.
+        sd: Standard deviation of the baseline's loss across seeds.
+        df: Degrees of freedom of `sd`.
+        max_runs: Maximum runs per change, not counting confirmation seeds; a multiple of 4.
+        confirm_seeds: Number of confirmation seeds; 0 for none.
         paired_alpha: Significance level of the final paired test.
         unpaired_alpha: Significance level of the final unpaired test.
     """
 
     baseline: dict[str, float]
-    noise: float
-    freedom: float
-    most_runs: int
-    confirm: int
+    sd: float = field(metadata=json_key("noise"))
+    df: float = field(metadata=json_key("freedom"))
+    max_runs: int = field(metadata=json_key("most_runs"))
+    confirm_seeds: int = field(metadata=json_key("confirm"))
     paired_alpha: float
     unpaired_alpha: float
 
@@ -130,11 +131,11 @@ class SequentialRule:
     def plan(
         cls,
         baseline: Mapping[str, float],
-        noise: float,
-        freedom: float,
+        sd: float,
+        df: float,
         *,
-        most_runs: int,
-        confirm: int,
+        max_runs: int,
+        confirm_seeds: int,
         changes: int,
         risk: float,
     ) -> SequentialRule:
@@ -143,10 +144,10 @@ class SequentialRule:
         The class docstring describes the other arguments.
         """
         paired_alpha = unpaired_alpha = risk / 2 / changes
-        if not confirm:
-            correlation = most_runs / (most_runs + len(baseline))
-            unpaired_alpha = dunnett_alpha(risk / 2, changes, correlation, freedom)
-        return cls(dict(baseline), noise, freedom, most_runs, confirm, paired_alpha, unpaired_alpha)
+        if not confirm_seeds:
+            correlation = max_runs / (max_runs + len(baseline))
+            unpaired_alpha = dunnett_alpha(risk / 2, changes, correlation, df)
+        return cls(dict(baseline), sd, df, max_runs, confirm_seeds, paired_alpha, unpaired_alpha)
 
     @property
     def mean(self) -> float:
@@ -154,52 +155,49 @@ class SequentialRule:
         return fmean(self.baseline.values())
 
     @property
-    def runs(self) -> int:
-        """The number of baseline runs."""
+    def baseline_runs(self) -> int:
         return len(self.baseline)
 
     @property
     def total_runs(self) -> int:
         """The number of runs that a change needs to be accepted."""
-        return self.most_runs + self.confirm
+        return self.max_runs + self.confirm_seeds
 
     @property
     def half_power_gain(self) -> float:
         """The gain that the final unpaired test detects with about 50% power, given equal variances."""
-        baseline_mean_variance, change_mean_variance = self.noise**2 / self.runs, self.noise**2 / self.total_runs
-        df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm else self.freedom
+        baseline_mean_variance, change_mean_variance = self.sd**2 / self.baseline_runs, self.sd**2 / self.total_runs
+        df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm_seeds else self.df
         return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(baseline_mean_variance + change_mean_variance)
 
     def risk_spent(self, num_changes: int) -> float:
         """Bound the probability of any false positive among `num_changes` ineffective changes."""
-        if self.confirm:
+        if self.confirm_seeds:
             return num_changes * (self.paired_alpha + self.unpaired_alpha)
-        correlation = self.most_runs / (self.most_runs + self.runs)
-        return num_changes * self.paired_alpha + dunnett_risk(
-            self.unpaired_alpha, num_changes, correlation, self.freedom
-        )
+        correlation = self.max_runs / (self.max_runs + self.baseline_runs)
+        return num_changes * self.paired_alpha + dunnett_risk(self.unpaired_alpha, num_changes, correlation, self.df)
 
     def decide(self, losses: Mapping[str, float]) -> Decision:
         """Judge a change by all its finished runs.
 
         Args:
-            losses: Seed → final loss. Entries after the first `most_runs` are the confirmation seeds.
+            losses: Seed → final loss. Entries after the first `max_runs` are the confirmation seeds.
         """
-        num_runs, runs_at_first_analysis = len(losses), self.most_runs // 4
+        num_runs, runs_at_first_analysis = len(losses), self.max_runs // 4
         if num_runs < runs_at_first_analysis:
             return Decision("again", missing_runs=runs_at_first_analysis - num_runs)
         if num_runs < self.total_runs:
-            alpha = EARLY_FUTILITY if 2 * num_runs <= self.most_runs else LATE_FUTILITY
+            alpha = EARLY_FUTILITY if 2 * num_runs <= self.max_runs else LATE_FUTILITY
             paired = self._paired_test(losses, alpha) or self._single_pair_test(losses)
             test = _select_stronger_test(paired, self._pooled_test(losses, alpha, "two-sample t-test"))
             return Decision("again", num_runs, 1, test) if test.passed else Decision("drop", num_runs, 0, test)
         paired = self._paired_test(losses, self.paired_alpha)
-        if not self.confirm:
-            # Runs beyond `most_runs` raise the correlation between changes, which only lowers the family-wise error.
+        if not self.confirm_seeds:
+            # Runs beyond `max_runs` raise the correlation between changes, which only lowers the family-wise error.
             test = _select_stronger_test(paired, self._pooled_test(losses, self.unpaired_alpha, "Dunnett's test"))
             return Decision("keep" if test.passed else "drop", num_runs, 0, test)
         test = _select_stronger_test(paired, self._welch_test(losses, self.unpaired_alpha))
-        confirmation_losses = dict(list(losses.items())[self.most_runs :])
+        confirmation_losses = dict(list(losses.items())[self.max_runs :])
         confirmation = _select_stronger_test(
             self._paired_test(confirmation_losses, CONFIRMATION_ALPHA),
             self._welch_test(confirmation_losses, CONFIRMATION_ALPHA),
@@ -214,9 +212,9 @@ class SequentialRule:
         if len(gains) < 2:
             return None
         # Identical differences are known only to the float32 precision of a loss.
-        error = max(math.sqrt(_sample_variance(gains) / len(gains)), 2.0**-23)
+        standard_error = max(math.sqrt(_sample_variance(gains) / len(gains)), 2.0**-23)
         return GainTest(
-            "paired t-test", len(gains), fmean(gains), error, len(gains) - 1, alpha, MIN_GAIN_IN_SDS * self.noise
+            "paired t-test", len(gains), fmean(gains), standard_error, len(gains) - 1, alpha, MIN_GAIN_IN_SDS * self.sd
         )
 
     def _single_pair_test(self, losses: Mapping[str, float]) -> GainTest | None:
@@ -224,26 +222,26 @@ class SequentialRule:
         gains = self._paired_gains(losses)
         if not gains or len(losses) > 1:
             return None
-        error = math.sqrt(2) * self.noise
-        return GainTest("t-test of one pair", 1, gains[0], error, self.freedom, 0.5, MIN_GAIN_IN_SDS * self.noise)
+        standard_error = math.sqrt(2) * self.sd
+        return GainTest("t-test of one pair", 1, gains[0], standard_error, self.df, 0.5, MIN_GAIN_IN_SDS * self.sd)
 
     def _pooled_test(self, losses: Mapping[str, float], alpha: float, name: str) -> GainTest:
-        error = self.noise * math.sqrt(1 / len(losses) + 1 / self.runs)
-        return GainTest(name, len(losses), self.mean - fmean(losses.values()), error, self.freedom, alpha)
+        standard_error = self.sd * math.sqrt(1 / len(losses) + 1 / self.baseline_runs)
+        return GainTest(name, len(losses), self.mean - fmean(losses.values()), standard_error, self.df, alpha)
 
     def _welch_test(self, losses: Mapping[str, float], alpha: float) -> GainTest:
         runs = len(losses)
         change_mean_variance = _sample_variance(losses.values()) / runs
-        error, df = (
-            math.sqrt(self.noise**2 / self.runs + change_mean_variance),
+        standard_error, df = (
+            math.sqrt(self.sd**2 / self.baseline_runs + change_mean_variance),
             self._welch_df(change_mean_variance, runs),
         )
-        return GainTest("Welch's t-test", runs, self.mean - fmean(losses.values()), error, df, alpha)
+        return GainTest("Welch's t-test", runs, self.mean - fmean(losses.values()), standard_error, df, alpha)
 
     def _welch_df(self, change_mean_variance: float, runs: int) -> float:
         """Compute the Welch-Satterthwaite degrees of freedom from the variance of the change's mean."""
-        baseline_mean_variance = self.noise**2 / self.runs
-        denominator = baseline_mean_variance**2 / self.freedom + change_mean_variance**2 / (runs - 1)
+        baseline_mean_variance = self.sd**2 / self.baseline_runs
+        denominator = baseline_mean_variance**2 / self.df + change_mean_variance**2 / (runs - 1)
         return (baseline_mean_variance + change_mean_variance) ** 2 / denominator if denominator else math.inf
 
 
@@ -251,9 +249,9 @@ def decide_unpaired(rule: LegacyRule, losses: Sequence[float]) -> Decision:
     """Apply the legacy unpaired rule from an older trials.json, and express its threshold as an equivalent t-test."""
     judgement, test = rule.judge(losses), None
     if judgement.runs:
-        error = rule.noise * math.sqrt(1 / judgement.runs + 1 / rule.runs)
-        alpha = _upper_tail(judgement.critical_gain / error, rule.freedom)
-        test = GainTest("two-sample t-test", judgement.runs, judgement.gain, error, rule.freedom, alpha)
+        standard_error = rule.sd * math.sqrt(1 / judgement.runs + 1 / rule.baseline_runs)
+        alpha = _upper_tail(judgement.critical_gain / standard_error, rule.df)
+        test = GainTest("two-sample t-test", judgement.runs, judgement.gain, standard_error, rule.df, alpha)
     return Decision(judgement.verdict, judgement.runs, judgement.missing_runs, test)
 
 

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean, variance
 from typing import Any
 
+from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
 from llama_c4.studies.stats.seed_variance import (
     PRETEST_LEVEL,
@@ -31,30 +32,30 @@ Runs = Mapping[Any, float]
 
 @dataclass(frozen=True)
 class Difference:
-    """The loss of configuration B minus the loss of configuration A. The field names are JSON keys.
+    """The loss of configuration B minus the loss of configuration A.
 
     Attributes:
         mean: Negative if B is better.
-        error: Standard error of the mean.
-        freedom: Degrees of freedom of the error.
-        pairs: Number of seeds in a paired test; 0 for an unpaired test.
-        deviation: Standard deviation of the difference between one run of each configuration.
+        standard_error: Standard error of the mean.
+        df: Degrees of freedom of the error.
+        num_pairs: Number of seeds in a paired test; 0 for an unpaired test.
+        sd: Standard deviation of the difference between one run of each configuration.
         is_borrowed: Whether a configuration's variance comes at least partly from other configurations or from the
             user.
         test: Name of the test.
     """
 
     mean: float
-    error: float
-    freedom: float
-    pairs: int
-    deviation: float
+    standard_error: float = field(metadata=json_key("error"))
+    df: float = field(metadata=json_key("freedom"))
+    num_pairs: int = field(metadata=json_key("pairs"))
+    sd: float = field(metadata=json_key("deviation"))
     is_borrowed: bool = False
     test: str = "t-test"
 
     def half_width(self, level: float = 0.95) -> float:
         """Compute the half-width of the confidence interval."""
-        return t_quantile((1 + level) / 2, self.freedom) * self.error
+        return t_quantile((1 + level) / 2, self.df) * self.standard_error
 
     def interval(self, level: float = 0.95) -> tuple[float, float]:
         """Compute the two-sided confidence interval."""
@@ -64,25 +65,25 @@ class Difference:
     @property
     def t(self) -> float:
         """The test statistic; 0 for identical runs, the only case with a zero standard error."""
-        return self.mean / self.error if self.mean else 0.0
+        return self.mean / self.standard_error if self.mean else 0.0
 
     @property
     def p(self) -> float:
         """The two-sided p-value."""
-        return t_tail(self.t, self.freedom)
+        return t_tail(self.t, self.df)
 
     @property
     def detectable_effect(self) -> float:
         """The minimum detectable effect at 80% power."""
-        return minimum_detectable_effect(self.freedom) * self.error
+        return minimum_detectable_effect(self.df) * self.standard_error
 
     def required_seeds(self, effect: float) -> int:
         """Compute the total seeds per configuration needed to detect a true difference of `effect` with 80% power."""
-        ratio = self.deviation / effect
+        ratio = self.sd / effect
 
         def degrees_of_freedom(seeds: int) -> float:
-            sample_df = (seeds - 1) * (1 if self.pairs else 2)
-            return max(self.freedom, sample_df) if self.is_borrowed else sample_df
+            sample_df = (seeds - 1) * (1 if self.num_pairs else 2)
+            return max(self.df, sample_df) if self.is_borrowed else sample_df
 
         # The z-test's sample size is a close lower bound.
         seeds = max(1 if self.is_borrowed else 2, math.ceil((minimum_detectable_effect(math.inf) * ratio) ** 2))
@@ -116,13 +117,15 @@ def compare_means(
     if paired is None or unpaired is None:
         return unpaired
     same_seeds = a.keys() == b.keys()
-    if same_seeds and (seed_variance is None or (not seed_variance.is_moderated and seed_variance.has_reliable_sigma)):
+    if same_seeds and (
+        seed_variance is None or (not seed_variance.is_moderated and seed_variance.has_reliable_residual)
+    ):
         return paired
-    if not same_seeds and paired.pairs < MIN_PARTIAL_PAIRS:
+    if not same_seeds and paired.num_pairs < MIN_PARTIAL_PAIRS:
         return unpaired
     if seed_variance is None:
-        ratio = (paired.deviation / unpaired.deviation) ** 2
-        is_correlated = 1 - f_tail(ratio, paired.freedom, max(len(a), len(b)) - 1) < PRETEST_LEVEL
+        ratio = (paired.sd / unpaired.sd) ** 2
+        is_correlated = 1 - f_tail(ratio, paired.df, max(len(a), len(b)) - 1) < PRETEST_LEVEL
     else:
         is_correlated = seed_variance.has_seed_effect and paired.is_borrowed
     return paired if is_correlated and paired.half_width() < unpaired.half_width() else unpaired
@@ -152,7 +155,7 @@ def _paired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Differ
         sample = Variance(max(sample.value, infer_rounding_step([*a.values(), *b.values()]) ** 2 / 6), sample.df)
     estimate, test = sample, "paired t-test"
     if seed_variance is not None:
-        prior = Variance(2 * seed_variance.sigma**2, seed_variance.freedom)
+        prior = Variance(2 * seed_variance.residual_sd**2, seed_variance.residual_df)
         if is_sd_given and prior.value:
             estimate, test = prior, _name_common_sd_test(prior)
         # Near-identical configurations give a tiny prior. Use it only if this pair is not significantly noisier.
@@ -172,7 +175,7 @@ def _unpaired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Diff
     max_df, sample = small_var.df + large_var.df, small_var
     if seed_variance is not None:
         small_var, large_var = seed_variance.variance(small.values()), seed_variance.variance(large.values())
-        max_df = max(max_df, min(max_df + PRIOR_DF, seed_variance.spread_freedom))  # both sides share one prior
+        max_df = max(max_df, min(max_df + PRIOR_DF, seed_variance.df))  # both sides share one prior
         test = "moderated Welch t-test" if seed_variance.is_moderated else _name_common_sd_test(large_var)
     elif len(small) == 1:
         small_var, test = large_var, "Student's t-test (prediction interval)"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,6 +18,7 @@ from pydantic import BeforeValidator, TypeAdapter, ValidationError, with_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.studies.json_keys import json_key, to_json
 from llama_c4.studies.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule, Verdict
 from llama_c4.studies.stats.sequential_test import SequentialRule
 
@@ -34,20 +35,18 @@ class BaselineRecord:
     """A snapshot of a baseline and its decision rule, taken when the first change was tested against it.
 
     Attributes:
-        baseline: The baseline's folder.
-        runs: Ids of the baseline's runs.
-        asked: The standard deviation across seeds and its degrees of freedom, as passed to `trial`. Each is None if it
-            was not given or is infinite.
+        given_sd_and_df: The standard deviation across seeds and its degrees of freedom, as passed to `trial`. Each is
+            None if it was not given or is infinite.
         rule: The sequential test that decides whether to keep a change.
-        limits: The loss improvement that is detected with about 50% power, in nats per token, as [with `rule`, with
-            more runs].
+        detectable_gains: The loss improvement that is detected with about 50% power, in nats per token, as [with
+            `rule`, with more runs].
     """
 
-    baseline: str
-    runs: list[str]
-    asked: list[float | None]
+    folder: str = field(metadata=json_key("baseline"))
+    run_ids: list[str] = field(metadata=json_key("runs"))
+    given_sd_and_df: list[float | None] = field(metadata=json_key("asked"))
     rule: Annotated[LegacyRule | SequentialRule, BeforeValidator(_restore_infinity)]
-    limits: list[float]
+    detectable_gains: list[float] = field(metadata=json_key("limits"))
 
 
 @dataclass
@@ -55,13 +54,12 @@ class ChangeRecord:
     """A tested change.
 
     Attributes:
-        change: The change's folder.
-        against: Index of its baseline in `TrialHistory.against`.
+        baseline_index: Index of its baseline in `TrialHistory.baselines`.
         losses: Run id → final loss, in the order of analysis; None if the run diverged.
     """
 
-    change: str
-    against: int
+    folder: str = field(metadata=json_key("change"))
+    baseline_index: int = field(metadata=json_key("against"))
     losses: dict[str, float | None]
     verdict: Verdict
 
@@ -69,15 +67,15 @@ class ChangeRecord:
 @with_config({"extra": "forbid"})  # also distinguishes the two rule types by their fields
 @dataclass
 class TrialHistory:
-    """All baselines (`against`) and changes that were tested in one folder."""
+    """All baselines and changes that were tested in one folder."""
 
-    against: list[BaselineRecord]
+    baselines: list[BaselineRecord] = field(metadata=json_key("against"))
     changes: list[ChangeRecord]
 
     def find(self, baseline_run_ids: set[str], change_run_ids: set[str]) -> ChangeRecord | None:
         """Find the record of a change by its run ids and its baseline's. Runs added since then are allowed."""
         for record in self.changes:
-            if baseline_run_ids.issuperset(self.against[record.against].runs) and change_run_ids.issuperset(
+            if baseline_run_ids.issuperset(self.baselines[record.baseline_index].run_ids) and change_run_ids.issuperset(
                 record.losses
             ):
                 return record
@@ -85,9 +83,9 @@ class TrialHistory:
 
     def remaining_budget(self) -> tuple[int, float]:
         """Return how many more changes may be tested, and how much of the family-wise error rate is unspent."""
-        baseline_indices = [record.against for record in self.changes]
+        baseline_indices = [record.baseline_index for record in self.changes]
         spent = math.fsum(
-            baseline.rule.risk_spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
+            baseline.rule.risk_spent(baseline_indices.count(index)) for index, baseline in enumerate(self.baselines)
         )
         return MAX_CHANGES - len(baseline_indices), FAMILY_WISE_ALPHA - spent
 
@@ -101,7 +99,7 @@ def open_history(folder: Path) -> Iterator[TrialHistory]:
     """
     with _wait_for_lock(folder):
         path = folder / HISTORY_FILE
-        history = _read_history(path) if path.exists() else TrialHistory(against=[], changes=[])
+        history = _read_history(path) if path.exists() else TrialHistory(baselines=[], changes=[])
         original = _history_to_json(history)
         yield history
         if (updated := _history_to_json(history)) != original:
@@ -117,7 +115,7 @@ def _wait_for_lock(folder: Path) -> FolderLock:
 
 
 def _history_to_json(history: TrialHistory) -> dict[str, Any]:
-    record = asdict(history)
+    record = to_json(history)
     for baseline in record["against"]:
         if math.isinf(baseline["rule"]["freedom"]):  # degrees of freedom; JSON has no infinity
             baseline["rule"]["freedom"] = None

@@ -39,12 +39,11 @@ def format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> s
     if decision.verdict == "keep":
         lines.append(describe_guarantee(rule))
     else:
-        # `limits`: smallest detectable gains. `rule.runs`: baseline runs. `rule.most_runs`: maximum runs per change.
-        min_gain, min_gain_with_more_runs = baseline.limits
+        min_gain, min_gain_with_more_runs = baseline.detectable_gains
         lines.append(
             f"Without pairing, true gains below {min_gain:.4f} are detected with less than 50% power "
-            f"({min_gain_with_more_runs:.4f} with {max(RECOMMENDED_BASELINE_RUNS, rule.runs)} baseline runs and "
-            f"--runs {3 * rule.most_runs})."
+            f"({min_gain_with_more_runs:.4f} with {max(RECOMMENDED_BASELINE_RUNS, rule.baseline_runs)} baseline runs "
+            f"and --runs {3 * rule.max_runs})."
         )
     return "\n  ".join(lines)
 
@@ -56,7 +55,7 @@ def describe_guarantee(rule: LegacyRule | SequentialRule) -> str:
         f"losses are normally "
         "distributed across seeds"
     )
-    if rule.confirm:  # the number of new seeds that must confirm a gain
+    if rule.confirm_seeds:  # the number of new seeds that must confirm a gain
         return f"{rate}; variances may differ."
     return (
         f"{rate} and no change has a larger variance than the baseline; "

@@ -112,7 +112,7 @@ def trial(
             )
             if variant.losses:
                 history.changes.append(change_record)
-        baseline_record = history.against[change_record.against]  # `against`: the baseline records
+        baseline_record = history.baselines[change_record.baseline_index]
         if change_record.verdict == "again":
             _add_runs(change_record, variant, baseline_record.rule)
         decision = _decide(baseline_record.rule, change_record, variant)
@@ -134,10 +134,10 @@ class _Options:
     @classmethod
     def from_record(cls, baseline_record: BaselineRecord) -> _Options:
         return cls(
-            baseline_record.asked[0],  # standard deviation across seeds
-            baseline_record.asked[1],  # its degrees of freedom
-            baseline_record.rule.most_runs,  # maximum runs per change
-            baseline_record.rule.confirm,
+            baseline_record.given_sd_and_df[0],  # standard deviation across seeds
+            baseline_record.given_sd_and_df[1],  # its degrees of freedom
+            baseline_record.rule.max_runs,  # maximum runs per change
+            baseline_record.rule.confirm_seeds,
         )
 
 
@@ -162,7 +162,7 @@ class _Recipe:
     @property
     def seeds(self) -> dict[str, str]:
         """Run id → the seeds by which runs are paired."""
-        return {_get_run_id(run): str(run.draw) for run in self.runs}  # draw: the seed, or (seed, data seed)
+        return {_get_run_id(run): str(run.pairing_seed) for run in self.runs}
 
     def by_seed(self, losses: Mapping[str, float | None]) -> dict[str, float]:
         """Key the finite losses by seed instead of run id."""
@@ -180,10 +180,10 @@ class _Recipe:
             raise CheckpointError(
                 f"{folder}: expected one recipe, found {len(recipes)}, such as {examples}. Use one folder per recipe."
             )
-        first_by_seed = {run.draw: run for run in reversed(runs) if get_final_loss(run) is not None}
-        finished = [run for run in runs if first_by_seed.get(run.draw) is run]
+        first_by_seed = {run.pairing_seed: run for run in reversed(runs) if get_final_loss(run) is not None}
+        finished = [run for run in runs if first_by_seed.get(run.pairing_seed) is run]
         losses = {_get_run_id(run): None if run.is_diverged else get_final_loss(run) for run in finished}
-        return cls(folder, runs, losses, [run for run in runs if run.draw not in first_by_seed])
+        return cls(folder, runs, losses, [run for run in runs if run.pairing_seed not in first_by_seed])
 
 
 def _get_run_id(run: RunSummary) -> str:
@@ -236,16 +236,18 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
             "false-positive rate. Train the first baseline and the recipe with all kept changes on new seeds, and "
             "compare them. Then move the file away to start a new history."
         )
-    latest = history.against[-1] if history.against else None
-    if latest and set(latest.runs) == set(ids) and _Options.from_record(latest) == options:
-        return len(history.against) - 1
+    latest = history.baselines[-1] if history.baselines else None
+    if latest and set(latest.run_ids) == set(ids) and _Options.from_record(latest) == options:
+        return len(history.baselines) - 1
     if options.noise:
         seed_variance: SeedVariance | None = SeedVariance.from_sd(options.noise, options.freedom or math.inf)
     else:  # the confirmation test allows unequal variances, so it must not pool the variance over other configs
         seed_variance = (
-            _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, variant)
+            _estimate_baseline_variance(base)
+            if options.confirm
+            else _pool_variance_with_siblings(history, base, variant)
         )
-    if seed_variance is None or seed_variance.spread == 0:
+    if seed_variance is None or seed_variance.sd == 0:
         raise DataError(
             f"{base.folder}: cannot estimate the standard deviation across seeds from {format_count(len(ids), 'run')}"
             f"{' with identical losses' if len(ids) > 1 else ''}. "
@@ -256,28 +258,28 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
 
     def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> LegacyRule | SequentialRule:
         if is_legacy_history:
-            noise_estimate = SeedVariance.from_sd(seed_variance.spread, df)
+            variance = SeedVariance.from_sd(seed_variance.sd, df)
             return LegacyRule.plan(
-                fmean(losses.values()), len(losses), noise_estimate, most_runs=runs, changes=changes, risk=risk
+                fmean(losses.values()), len(losses), variance, max_runs=runs, changes=changes, risk=risk
             )
         return SequentialRule.plan(
-            losses, seed_variance.spread, df, most_runs=runs, confirm=options.confirm, changes=changes, risk=risk
+            losses, seed_variance.sd, df, max_runs=runs, confirm_seeds=options.confirm, changes=changes, risk=risk
         )
 
-    rule = plan(base.by_seed(base.losses), seed_variance.spread_freedom, options.runs, *history.remaining_budget())
-    larger_baseline = {str(seed): rule.mean for seed in range(max(rule.runs, RECOMMENDED_BASELINE_RUNS))}
-    larger_df = rule.freedom + (0 if options.noise else len(larger_baseline) - rule.runs)
+    rule = plan(base.by_seed(base.losses), seed_variance.df, options.runs, *history.remaining_budget())
+    larger_baseline = {str(seed): rule.mean for seed in range(max(rule.baseline_runs, RECOMMENDED_BASELINE_RUNS))}
+    larger_df = rule.df + (0 if options.noise else len(larger_baseline) - rule.baseline_runs)
     min_detectable_gains = [
         rule.half_power_gain,
         plan(larger_baseline, larger_df, 3 * options.runs, MAX_CHANGES, FAMILY_WISE_ALPHA).half_power_gain,
     ]
-    history.against.append(
+    history.baselines.append(
         BaselineRecord(str(base.folder), ids, [options.noise, options.freedom], rule, min_detectable_gains)
     )
-    return len(history.against) - 1
+    return len(history.baselines) - 1
 
 
-def _estimate_baseline_noise(base: _Recipe) -> SeedVariance | None:
+def _estimate_baseline_variance(base: _Recipe) -> SeedVariance | None:
     return (
         SeedVariance.from_sd(stdev(base.finite_losses), len(base.finite_losses) - 1)
         if len(base.finite_losses) > 1
@@ -285,7 +287,7 @@ def _estimate_baseline_noise(base: _Recipe) -> SeedVariance | None:
     )
 
 
-def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> SeedVariance | None:
+def _pool_variance_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> SeedVariance | None:
     """Pool the variance over the baseline and the other configurations in its parent folder that have a similar loss.
 
     Changes that were not kept are excluded. They got more runs only if their first loss was low, and that selection
@@ -300,7 +302,7 @@ def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, variant: _Re
         recipe.label: recipe.losses for recipe in recipes if excluded.isdisjoint(map(_get_run_id, recipe.runs))
     }
     baseline_variance, pooled_variance = (
-        _estimate_baseline_noise(base),
+        _estimate_baseline_variance(base),
         estimate_pooled_variance(nearby_losses, near=math.inf) if nearby_losses else None,
     )
     return (
@@ -314,7 +316,7 @@ def _add_runs(change_record: ChangeRecord, variant: _Recipe, rule: LegacyRule | 
     """Append the runs that have finished since the last analysis."""
     finished = [run for run in variant.losses if run not in change_record.losses]
     if isinstance(rule, LegacyRule):
-        finished = finished[: rule.most_runs - len(change_record.losses)]
+        finished = finished[: rule.max_runs - len(change_record.losses)]
     else:  # in numerical order, so that the highest seeds are the confirmation seeds
         seeds = variant.seeds
         finished.sort(key=lambda run: (len(seeds[run]), seeds[run]))
@@ -352,9 +354,9 @@ def _build_result(
         "test": test and _test_to_json(test),
         "confirmation": decision.confirmation and _test_to_json(decision.confirmation),
         "guarantee": describe_guarantee(rule),
-        "baseline": {"mean": rule.mean, "runs": rule.runs},
-        "noise": {"deviation": rule.noise, "freedom": _finite_or_none(rule.freedom)},
-        "mostly_missed": baseline_record.limits[0],
+        "baseline": {"mean": rule.mean, "runs": rule.baseline_runs},
+        "noise": {"deviation": rule.sd, "freedom": _finite_or_none(rule.df)},
+        "mostly_missed": baseline_record.detectable_gains[0],
         "changes": len(history.changes),
         "changes_left": MAX_CHANGES - len(history.changes),
     }
@@ -401,10 +403,10 @@ def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: 
             f"{HISTORY_FILE} was started by an older version and keeps its legacy test, which does not pair seeds. "
             f"To pair seeds for new changes, add --confirm {RECOMMENDED_CONFIRM_SEEDS} or move the file away."
         )
-    elif rule.runs < rule.total_runs:
+    elif rule.baseline_runs < rule.total_runs:
         warnings.append(
-            f"The baseline has {format_count(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some "
-            "runs are unpaired. Add baseline seeds before the next change to detect smaller gains."
+            f"The baseline has {format_count(rule.baseline_runs, 'seed')} and a change needs {rule.total_runs}, so "
+            "some runs are unpaired. Add baseline seeds before the next change to detect smaller gains."
         )
     return warnings
 

@@ -52,7 +52,7 @@ def count_updates_to_loss(configuration: Recipe, loss: float) -> float:
     """
     if any(run.is_diverged for run in configuration.runs):
         return math.inf
-    curves = [{r["update"]: r["loss"] for r in run.of_kind("validation")} for run in configuration.runs]
+    curves = [{r["update"]: r["loss"] for r in run.get_records("validation")} for run in configuration.runs]
     updates = sorted(set(curves[0]).intersection(*curves))
     if not updates:
         return math.inf

@@ -66,8 +66,8 @@ def _format_seed_mean(configuration: Recipe, get_loss: Callable[[RunSummary], fl
 
 def read_loss_pairs(run: RunSummary) -> list[tuple[float, float]]:
     """Return (training sample loss, validation loss) for each epoch that has both."""
-    validation = {record["update"]: record["loss"] for record in run.of_kind("validation")}
-    sampled = run.of_kind("training_sample")
+    validation = {record["update"]: record["loss"] for record in run.get_records("validation")}
+    sampled = run.get_records("training_sample")
     return [(r["loss"], validation[r["update"]]) for r in sampled if r["update"] in validation]
 
 

@@ -71,15 +71,15 @@ def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
     results = assess_significance({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
     assert "+0.0010" in results["first"].decision and "not significant" in results["first"].decision
     assert results["second"].study.contenders == ["lr=0.2"]
-    assert results["second"].study.noise == results["first"].study.noise
+    assert results["second"].study.seed_variance == results["first"].study.seed_variance
     assert re.search(r"4 recipes.*stage first", results["second"].remarks[0])
     assert results["first"].remarks == results["first"].sentences[-1:]
     prior = (4e-6 + 7e-6) / 2 / math.log(2)  # the median of the four variances, corrected for 2 degrees of freedom
     entry = results["second"].find_estimate({"optim.lr": 0.2})
     assert (
         entry is not None
-        and entry.behind == pytest.approx(0.003)
-        and entry.reach == pytest.approx(2.776 * prior**0.5, rel=1e-3)
+        and entry.gap == pytest.approx(0.003)
+        and entry.half_width == pytest.approx(2.776 * prior**0.5, rel=1e-3)
     )
 
 

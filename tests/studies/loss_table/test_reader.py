@@ -172,7 +172,7 @@ def test_tables_written_by_pandas(read):
         == means.losses
     )
     assert means.is_mean and losses(means)["a"] == {"1": 3.375, "2": 3.375}
-    assert means.stated_noise is not None
+    assert means.stated_variance is not None
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_published_run_reads_like_the_original() -> None:
     before = {path: path.stat().st_mtime_ns for path in published.rglob("*")}
     original, copy = (load_dynamics(read_run(folder)) for folder in (run, published))
     assert (copy.settings, copy.result, copy.final_loss) == (original.settings, original.result, original.final_loss)
-    assert len(copy.records) == len(original.records) and not copy.faults
+    assert len(copy.records) == len(original.records) and not copy.errors
     assert copy.records[-1]["line/points"].tolist() == [1.0] * 7
     assert copy.name == str(published) and [summary.name for summary in scan(published.parent)] == [copy.name]
     assert {path: path.stat().st_mtime_ns for path in published.rglob("*")} == before
@@ -61,11 +61,11 @@ def test_published_run_reads_like_the_original() -> None:
 
 def test_foreign_records_get_our_keys_and_counters() -> None:
     run = read_run(write_foreign(Path("theirs", LADDER)))
-    first, last = run.of_kind("train")[0], run.of_kind("train")[-1]
+    first, last = run.get_records("train")[0], run.get_records("train")[-1]
     assert first == {"kind": "train", "update": 1, "targets": BATCH, "loss": 10.0, "lr": 0.02}
-    assert (last["update"], len(run.of_kind("train"))) == (STEPS, STEPS)
-    assert [row["update"] for row in run.of_kind("validation")] == [0, 5, 10, 15, 20]
-    assert run.of_kind("training_sample")[1] == {
+    assert (last["update"], len(run.get_records("train"))) == (STEPS, STEPS)
+    assert [row["update"] for row in run.get_records("validation")] == [0, 5, 10, 15, 20]
+    assert run.get_records("training_sample")[1] == {
         "kind": "training_sample",
         "update": 5,
         "targets": 5 * BATCH,
@@ -82,9 +82,9 @@ def test_statistics_and_settings_of_another_program_are_read() -> None:
     rows = [{"step": 0, "cos/grad_prevgrad": math.nan, "gns/b_simple": 5.0, "line/a_star": 1.0}]
     (folder / "dynamics" / "scalars.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     run = load_dynamics(read_run(folder))
-    (row,) = run.of_kind("dynamics")
+    (row,) = run.get_records("dynamics")
     assert (row["update"], row["targets"], row["gns/b_simple"]) == (1, 0, 5.0)
-    assert math.isnan(row["cos/grad_prevgrad"]) and not run.faults
+    assert math.isnan(row["cos/grad_prevgrad"]) and not run.errors
     assert run.settings["optimizer.lr_multiplier"] == 1.2 and run.targets == STEPS * 1000
 
 

@@ -74,25 +74,25 @@ def write_folder(name: str, rows: list[dict[str, Any]], **files: dict[str, Any])
 
 
 def losses(run: RunSummary, kind: str) -> list[tuple[int, int, float]]:
-    return [(row["update"], row["targets"], row["loss"]) for row in run.of_kind(kind)]
+    return [(row["update"], row["targets"], row["loss"]) for row in run.get_records(kind)]
 
 
 def test_folders_in_the_writers_formats_give_the_expected_values(shared: Path) -> None:
     root = shared / "cases" / "published"
     runs = scan(root)
     assert {
-        str(run.place.relative_to(root)): {
+        str(run.display_path.relative_to(root)): {
             "finished": run.state == "finished",
             "updates": run.update,
             "tokens_per_update": (run.targets or 0) / (run.update or 1),
-            "validation_after_updates": [row["update"] for row in run.of_kind("validation")],
+            "validation_after_updates": [row["update"] for row in run.get_records("validation")],
             "final_validation_loss": run.final_loss,
             "final_training_sample_loss": run.training_sample_loss,
         }
         for run in runs
     } == json.loads((root / "expected.json").read_text())
     measured = [load_dynamics(run) for run in runs]
-    assert not any(run.faults for run in measured)
+    assert not any(run.errors for run in measured)
     figures = {plot.name for plot in select_plots(measured)}
     assert {"noise_scale", "eigenvalues", "singular_values", "line_probe", "stability"} <= figures
 
@@ -103,19 +103,19 @@ def test_nanogpt_evaluations_follow_their_step_and_tokens_are_per_step(files: di
     assert losses(run, "train") == [(1, 80, 9.0), (2, 160, 8.0), (3, 240, 7.0)]
     assert losses(run, "validation") == [(0, 0, 9.5), (2, 160, 7.5), (3, 240, 6.5)]
     assert losses(run, "training_sample") == [(3, 240, 6.0)]
-    assert (run.state, run.final_loss, run.total_targets, run.faults) == ("finished", 6.5, 240, ())
+    assert (run.state, run.final_loss, run.total_targets, run.errors) == ("finished", 6.5, 240, ())
 
 
 def test_nanogpt_settings_and_times_span_all_attempts() -> None:
     run = read_run(write_folder("run", NANOGPT_ROWS, config=NANOGPT_CONFIG))
-    assert (run.lr, run.seed, run.settings["training.batch_tokens"], run.of_kind("train")[0]["lr"]) == (
+    assert (run.lr, run.seed, run.settings["training.batch_tokens"], run.get_records("train")[0]["lr"]) == (
         0.03,
         7,
         80,
         0.01,
     )
     assert (run.seconds("elapsed_seconds"), run.seconds("training_seconds"), run.peak_memory_bytes) == (7, 5, 2**31)
-    assert [row.get("targets_per_second") for row in run.of_kind("train")] == [40, None, 40]
+    assert [row.get("targets_per_second") for row in run.get_records("train")] == [40, None, 40]
     assert int(run.environment["dataset_checksum"]) == 2**60 + 1
 
 
@@ -148,7 +148,7 @@ def test_nanogpt_dynamics_reach_the_figures() -> None:
         "singular_values": [([80], [3])],
     }
     (folder / "dynamics/arrays/step_000001.npz").write_bytes(b"PK\x03\x04")
-    assert "step_000001.npz" in read_run(folder).faults[0]
+    assert "step_000001.npz" in read_run(folder).errors[0]
 
 
 def test_statistics_with_another_definition_are_converted_or_kept_apart() -> None:
@@ -251,7 +251,7 @@ def test_spellings_of_a_number_are_one_setting() -> None:
 
 def test_tiny_llm_loss_of_an_unknown_event_is_reported() -> None:
     run = read_run(write_folder("run", [*TINY_LLM_ROWS, {"event": "test", "step": 4, "loss": 1.0}]))
-    assert run.final_loss == 7.4 and "line 6" in run.faults[0]
+    assert run.final_loss == 7.4 and "line 6" in run.errors[0]
 
 
 def test_foreign_settings_are_rejected_as_a_configuration_without_a_crash() -> None:
@@ -265,7 +265,7 @@ def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
     rows = [{"step": 0, "loss": "high"}, {"step": 1, "loss": math.nan}]
     run = read_run(write_folder("run", rows, config={"clip": math.inf}))
     assert run.is_diverged and run.settings["clip"] == math.inf
-    assert len(run.faults) == 1 and "line 1" in run.faults[0]
+    assert len(run.errors) == 1 and "line 1" in run.errors[0]
 
 
 @pytest.mark.slow
@@ -279,5 +279,5 @@ def test_arbitrary_values_never_crash_a_reader(data: st.DataObject) -> None:
         for row in data.draw(st.sampled_from(formats))
     )
     run = read_run(write_folder("run", rows, config=config))
-    updates = [row["update"] for row in run.of_kind("train")]
+    updates = [row["update"] for row in run.get_records("train")]
     assert run.state and updates == sorted(set(updates))

@@ -50,8 +50,8 @@ def test_effects_give_the_loss_increase_of_each_value(study):
         ("optim.beta2", "0.5"): "worse",
     }
     slow = effects["optim.lr", "0.002"]
-    assert slow.costs == pytest.approx((0.099 + 0.097 + 0.097) / 3)
-    assert slow.interval[0] < slow.costs < slow.interval[1]
+    assert slow.loss_increase == pytest.approx((0.099 + 0.097 + 0.097) / 3)
+    assert slow.interval[0] < slow.loss_increase < slow.interval[1]
 
 
 def test_card_states_its_limitations(study):
@@ -105,8 +105,8 @@ def test_variance_is_not_shared_across_corpora(tmp_path):
     other = [(*lr(rate), ("data.name", "c4")) for rate in (0.002, 0.004)]
     write_study(tmp_path, CELLS | {other[0]: runs(3.7), other[1]: runs(3.6)})
     known, unknown = read_studies(tmp_path)
-    assert known.noise is not None
-    assert unknown.noise is None
+    assert known.seed_variance is not None
+    assert unknown.seed_variance is None
 
 
 def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):

@@ -29,7 +29,7 @@ def test_a_finished_run_is_read_with_its_settings_progress_and_measurements(tmp_
     assert (run.update, run.targets, run.total_targets) == (UPDATES, TOTAL, TOTAL)
     assert run.final_loss == healthy(UPDATES) + 0.06
     assert run.subset_loss == healthy(UPDATES) + 0.05
-    assert 89_000 < (run.rate or 0) < 91_000
+    assert 89_000 < (run.throughput or 0) < 91_000
     assert run.num_parameters == 1_344_000
 
 
@@ -38,8 +38,8 @@ def test_truncated_last_line_is_ignored(tmp_path: Path) -> None:
     with (folder / "metrics.jsonl").open("a") as file:
         file.write('{"kind": "train", "update": 32, "loss": 4.')
     run = read_run(folder)
-    assert run.faults == ()
-    assert [r["update"] for r in run.of_kind("train")] == list(range(1, 32))
+    assert run.errors == ()
+    assert [r["update"] for r in run.get_records("train")] == list(range(1, 32))
 
 
 @pytest.mark.parametrize(
@@ -60,15 +60,15 @@ def test_corrupt_line_is_reported_and_the_rest_is_read(tmp_path: Path, line: byt
     lines = (folder / "metrics.jsonl").read_bytes().split(b"\n")
     (folder / "metrics.jsonl").write_bytes(b"\n".join([*lines[:2], line, *lines[3:]]))
     run = read_run(folder)
-    assert len(run.faults) == 1
-    assert reason in run.faults[0].partition("metrics.jsonl, line 3")[2]
-    assert [r["update"] for r in run.of_kind("train")] == [1, 2, *range(4, UPDATES + 1)]
+    assert len(run.errors) == 1
+    assert reason in run.errors[0].partition("metrics.jsonl, line 3")[2]
+    assert [r["update"] for r in run.get_records("train")] == [1, 2, *range(4, UPDATES + 1)]
 
 
 def test_many_corrupt_lines_are_counted_not_listed(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run")
     (folder / "metrics.jsonl").write_text("x\n" * 1000)
-    errors = read_run(folder).faults
+    errors = read_run(folder).errors
     assert len(errors) == 6
     assert "995 more" in errors[-1]
 
@@ -78,13 +78,13 @@ def test_corrupt_file_is_reported_and_the_run_is_still_listed(tmp_path: Path, na
     folder = write_run(tmp_path, "run")
     (folder / name).write_text("{ nothing")
     run = read_run(folder)
-    assert [name in error for error in run.faults] == [True]
-    assert len(run.of_kind("train")) == UPDATES
+    assert [name in error for error in run.errors] == [True]
+    assert len(run.get_records("train")) == UPDATES
 
 
 def test_nonfinite_numbers_are_restored_from_strict_json(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", loss=inf_at_60, updates=60)
-    losses = [r["loss"] for r in read_run(folder).of_kind("train")]
+    losses = [r["loss"] for r in read_run(folder).get_records("train")]
     assert losses[-1] == math.inf
     assert all(map(math.isfinite, losses[:-1]))
 
@@ -176,7 +176,13 @@ def test_settings_unknown_to_this_version_are_read(tmp_path: Path) -> None:
 def test_folder_with_only_a_config_is_an_unstarted_run(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text("runtime: {seed: 1}\n")
     run = read_run(tmp_path)
-    assert (run.state, run.records, run.final_loss, run.rate, run.headline) == ("no status", (), None, None, {})
+    assert (run.state, run.records, run.final_loss, run.throughput, run.main_evaluation) == (
+        "no status",
+        (),
+        None,
+        None,
+        {},
+    )
 
 
 def test_folder_without_a_config_is_rejected(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
 
 def test_a_branch_of_a_branch_has_the_seed_of_the_root(tmp_path):
     branch = write_child(tmp_path, write_trunk(tmp_path, 1), seed=2)
-    assert read_run(write_child(tmp_path, branch, seed=3, update=90)).draw == 1
+    assert read_run(write_child(tmp_path, branch, seed=3, update=90)).pairing_seed == 1
 
 
 def test_labels_name_the_trunk_and_the_branch_point(tmp_path):
@@ -121,7 +121,7 @@ def test_branches_with_a_corrupt_origin_stay_dependent(tmp_path):
     for seed in (1, 2):
         (write_child(tmp_path / "branches", trunk, seed=seed) / ORIGIN_FILE).write_text("{")
     runs = scan(tmp_path / "branches")
-    assert all(ORIGIN_FILE in run.faults[0] for run in runs)
+    assert all(ORIGIN_FILE in run.errors[0] for run in runs)
     assert [len(recipe.losses) for recipe in group_by_recipe(runs)] == [1]
 
 
@@ -142,7 +142,7 @@ def test_error_rates_when_the_trunk_explains_most_of_the_variance():
     for _ in range(400):
         losses = 3 + 0.003 * (0.95**0.5 * rng.normal(size=2) + 0.05**0.5 * rng.normal(size=(6, 2)))
         entries = Study.from_losses({str(index): dict(enumerate(row)) for index, row in enumerate(losses)}).ranking
-        covered += [abs(entry.loss - 3) <= entry.reach for entry in entries]
+        covered += [abs(entry.loss - 3) <= entry.half_width for entry in entries]
         false_positives.append(not all(entry.may_be_best for entry in entries))
     assert fmean(false_positives) <= 0.05
     assert fmean(covered) == pytest.approx(0.86, abs=0.01)

@@ -39,9 +39,13 @@ def simulate_histories(rule, random, histories, changes, gain=0.0):
     """
     kept, runs = np.zeros(histories, int), 0
     for history in range(histories):
-        scale = 1 if math.isinf(rule.freedom) else math.sqrt(random.chisquare(rule.freedom) / rule.freedom)
+        scale = 1 if math.isinf(rule.df) else math.sqrt(random.chisquare(rule.df) / rule.df)
         sampled_rule = LegacyRule(
-            random.normal(3, NOISE / math.sqrt(rule.runs)), rule.runs, NOISE * scale, rule.freedom, rule.factor
+            random.normal(3, NOISE / math.sqrt(rule.baseline_runs)),
+            rule.baseline_runs,
+            NOISE * scale,
+            rule.df,
+            rule.final_threshold,
         )
         for losses in random.normal(3 - gain, NOISE, (changes, 4)).tolist():
             judgement = sampled_rule.judge(losses)
@@ -88,12 +92,12 @@ def simulate_changing_baseline(random, streams, runs, freedom, every):
     while (num_tested := sum(changes for _, changes in earlier_rules)) < 100:
         risk = 0.05 - sum(rule.risk_spent(changes) for rule, changes in earlier_rules)
         rule = LegacyRule.plan(
-            0, runs, SeedVariance.from_sd(1, freedom), most_runs=4, changes=100 - num_tested, risk=risk
+            0, runs, SeedVariance.from_sd(1, freedom), max_runs=4, changes=100 - num_tested, risk=risk
         )
         changes = min(every, 100 - num_tested)
         x = random.standard_normal((streams, changes - 1, 4))
         gains = [mean[:, None] - x[..., :n].mean(-1) for n in (1, 2, 4)]
-        needed = [factor * noise[:, None] for factor in (0.86, 1.14, rule.factor)]
+        needed = [factor * noise[:, None] for factor in (0.86, 1.14, rule.final_threshold)]
         has_false_positive |= np.all(
             [gain > threshold for gain, threshold in zip(gains, needed, strict=True)], axis=0
         ).any(1)
@@ -127,6 +131,6 @@ def test_a_change_is_judged_after_one_two_and_four_runs():
 
 def test_more_runs_per_change_detect_smaller_gains():
     noise = SeedVariance.from_sd(NOISE, 60)
-    default, larger = (LegacyRule.plan(3, 16, noise, most_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
+    default, larger = (LegacyRule.plan(3, 16, noise, max_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
     assert default.half_power_gain == pytest.approx(0.0067, abs=2e-4)
     assert larger.half_power_gain < 0.005 and larger.judge([2.9] * 3).missing_runs == 3

@@ -30,7 +30,10 @@ def fit_minima(slope, sizes=SIZES, random=None):
 def test_noiseless_fit_recovers_the_exponent():
     fit = fit_transfer(fit_minima(-0.3))
     assert fit.slope == pytest.approx(-0.3, abs=0.01)
-    assert fit.cost == pytest.approx(0.03 * (0.3 * math.log(4.5)) ** 2, rel=0.1) and fit.most > fit.cost
+    assert (
+        fit.loss_increase == pytest.approx(0.03 * (0.3 * math.log(4.5)) ** 2, rel=0.1)
+        and fit.max_loss_increase > fit.loss_increase
+    )
 
 
 @pytest.mark.slow
@@ -40,7 +43,7 @@ def test_intervals_cover_the_true_exponent_and_cost():
         minima = fit_minima(-0.2, random=random)
         fit = fit_transfer(minima) if all(minima.values()) else None
         covered += fit is None or fit.interval[0] <= -0.2 <= fit.interval[1]
-        below += fit is None or 0.03 * (0.2 * math.log(4.5)) ** 2 <= fit.most
+        below += fit is None or 0.03 * (0.2 * math.log(4.5)) ** 2 <= fit.max_loss_increase
     assert min(covered, below) / studies >= 0.91
 
 

@@ -17,7 +17,7 @@ def test_worked_values():
     h2 = compute_h2(6, 2, df=10, risk=0.05)
     assert h2 == pytest.approx(14.0225, abs=1e-4) and h2 / 20 == pytest.approx(0.701124, abs=1e-6)
     losses = {name: {1: 3.0, 2: 3.0} for name in "abcdef"}
-    race = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=SeedVariance.from_sd(SIGMA, 10))
+    race = Race.begin(losses, top=2, tie=0.005, risk=0.05, seed_variance=SeedVariance.from_sd(SIGMA, 10))
     assert [race.pooled_margin(seeds) for seeds in LOOKS] == pytest.approx([0.00921, 0.00453, 0.00189], abs=1e-5)
     assert race.pooled_margin(15) == 0 < race.pooled_margin(14)
     assert compute_h2(6, 2, math.inf, 0.05) == pytest.approx(compute_h2(6, 2, 1e7, 0.05), rel=1e-5)
@@ -27,20 +27,23 @@ def test_recipe_is_eliminated_once_top_others_beat_it():
     means = {"best": 3.0, "second": 3.001, "third": 3.02, "last": 3.1}
     losses = {name: {1: mean, 2: mean + 0.001, 3: mean - 0.001} for name, mean in means.items()}
     noise = SeedVariance.from_sd(0.003, 100)
-    out = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=noise).eliminate(losses)
+    out = Race.begin(losses, top=2, tie=0.005, risk=0.05, seed_variance=noise).eliminate(losses)
     assert {name: elimination.by for name, elimination in out.items()} == {
         "third": ("best", "second"),
         "last": ("best", "second", "third"),
     }
-    assert out["third"].behind == pytest.approx(0.019) and out["last"].behind == pytest.approx(0.08)
-    assert 0 < out["third"].needed < 0.019
-    assert list(Race.begin(losses, top=3, tie=0.005, risk=0.05, noise=noise).eliminate(losses)) == ["last"]
+    assert out["third"].gap == pytest.approx(0.019) and out["last"].gap == pytest.approx(0.08)
+    assert 0 < out["third"].margin < 0.019
+    assert list(Race.begin(losses, top=3, tie=0.005, risk=0.05, seed_variance=noise).eliminate(losses)) == ["last"]
 
 
 def test_noisier_pair_needs_a_larger_margin():
     steady = {name: {1: 3.0, 2: 3.001, 3: 2.999} for name in "abc"}
     losses = steady | {"wild": {1: 3.03, 2: 3.08, 3: 2.98}}
-    assert Race.begin(losses, top=1, tie=0.005, risk=0.05, noise=SeedVariance.from_sd(0.001)).eliminate(losses) == {}
+    assert (
+        Race.begin(losses, top=1, tie=0.005, risk=0.05, seed_variance=SeedVariance.from_sd(0.001)).eliminate(losses)
+        == {}
+    )
 
 
 def simulate_campaigns(truth, *, campaigns, sigma=SIGMA, correlation=0.0):

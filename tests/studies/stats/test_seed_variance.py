@@ -12,11 +12,14 @@ from tests.studies.stats.published import COSINE, WSD
 
 def test_the_noise_of_published_studies():
     cosine, wsd = estimate_pooled_variance(COSINE, near=1), estimate_pooled_variance(WSD, near=1)
-    assert (cosine.sigma, cosine.freedom) == (pytest.approx(0.00371926, abs=1e-8), 16)
-    assert (cosine.spread, cosine.spread_freedom) == (pytest.approx(0.0035356, abs=1e-7), 18)
-    assert (cosine.seed_ratio, cosine.share) == (pytest.approx(0.133314, abs=1e-6), 0)
-    assert (wsd.sigma, wsd.freedom) == (pytest.approx(0.00113722, abs=1e-8), 18)
-    assert (wsd.seed_ratio, wsd.share) == (pytest.approx(88.4585, abs=1e-4), pytest.approx(0.897392, abs=1e-6))
+    assert (cosine.residual_sd, cosine.residual_df) == (pytest.approx(0.00371926, abs=1e-8), 16)
+    assert (cosine.sd, cosine.df) == (pytest.approx(0.0035356, abs=1e-7), 18)
+    assert (cosine.seed_f_statistic, cosine.seed_fraction) == (pytest.approx(0.133314, abs=1e-6), 0)
+    assert (wsd.residual_sd, wsd.residual_df) == (pytest.approx(0.00113722, abs=1e-8), 18)
+    assert (wsd.seed_f_statistic, wsd.seed_fraction) == (
+        pytest.approx(88.4585, abs=1e-4),
+        pytest.approx(0.897392, abs=1e-6),
+    )
 
 
 @pytest.mark.slow
@@ -29,8 +32,8 @@ def test_estimate_is_unbiased_with_unequal_seed_counts():
             for i, seeds in enumerate((3, 3, 5, 8, 8))
         }
         noise = estimate_pooled_variance(losses)
-        assert noise.freedom == 27 - 5 - 7
-        variances.append(noise.sigma**2)
+        assert noise.residual_df == 27 - 5 - 7
+        variances.append(noise.residual_sd**2)
     assert math.sqrt(np.mean(variances)) == pytest.approx(0.002, rel=0.03)
 
 
@@ -39,7 +42,7 @@ def test_distant_diverged_and_single_run_recipes_are_not_pooled():
     cliff = {"c": {1: 3.1, 2: 3.4}, "d": {1: 3.0, 2: math.nan}, "e": {1: 3.0}}
     assert estimate_pooled_variance(near | cliff) == estimate_pooled_variance(near)
     assert estimate_pooled_variance({"e": {1: 3.0}}) is None
-    assert estimate_pooled_variance({"a": {1: 3.0, 2: 3.002}, "b": {3: 3.01, 4: 3.012}}).share == 0
+    assert estimate_pooled_variance({"a": {1: 3.0, 2: 3.002}, "b": {3: 3.01, 4: 3.012}}).seed_fraction == 0
 
 
 def test_the_sparse_anova_matches_dense_least_squares():
@@ -50,8 +53,8 @@ def test_the_sparse_anova_matches_dense_least_squares():
     y = np.array([loss for runs in losses.values() for loss in runs.values()])
     effects, _, rank, _ = np.linalg.lstsq(x, y)
     noise = estimate_pooled_variance(losses)
-    assert noise.freedom == len(y) - rank
-    assert noise.sigma**2 * noise.freedom == pytest.approx(((y - x @ effects) ** 2).sum())
+    assert noise.residual_df == len(y) - rank
+    assert noise.residual_sd**2 * noise.residual_df == pytest.approx(((y - x @ effects) ** 2).sum())
 
 
 def test_unstable_recipe_does_not_inflate_other_variances():
@@ -66,7 +69,7 @@ def test_unstable_recipe_does_not_inflate_other_variances():
 
 def test_the_prior_has_8_df_on_a_steep_sweep_with_a_single_seed_winner():
     losses = {str(i): {1: 3.0 + i, 2: 3.01 + i} for i in range(12)}
-    assert estimate_moderated_variance(losses | {"larger model": {1: 2.0}}).spread_freedom == 8
+    assert estimate_moderated_variance(losses | {"larger model": {1: 2.0}}).df == 8
     assert estimate_moderated_variance({"single": {1: 2.0}, "copied": {1: 3.1, 2: 3.1}}) is None
 
 
@@ -88,7 +91,7 @@ def test_memory_is_linear_in_the_number_of_runs():
     estimate_pooled_variance(COSINE)  # keeps SciPy's import out of the measurement
     tracemalloc.start()
     try:
-        assert estimate_pooled_variance(losses).freedom == 1500
+        assert estimate_pooled_variance(losses).residual_df == 1500
         assert tracemalloc.get_traced_memory()[1] < 10e6  # a dense design matrix takes 64 MB
     finally:
         tracemalloc.stop()
@@ -99,4 +102,4 @@ def test_unstable_recipes_far_from_the_best_stay_out_of_a_small_prior():
     noise = estimate_moderated_variance(
         {str(mean): {1: mean - sd, 2: mean, 3: mean + sd} for mean, sd in recipes.items()}
     )
-    assert (noise.spread, noise.spread_freedom) == pytest.approx((0.003, 4))
+    assert (noise.sd, noise.df) == pytest.approx((0.003, 4))

@@ -20,7 +20,9 @@ def by_seed(losses, first=0):
 
 def plan(baseline, confirm=0, runs=4):
     noise, df = float(baseline.std(ddof=1)), len(baseline) - 1
-    return SequentialRule.plan(by_seed(baseline), noise, df, most_runs=runs, confirm=confirm, changes=100, risk=0.05)
+    return SequentialRule.plan(
+        by_seed(baseline), noise, df, max_runs=runs, confirm_seeds=confirm, changes=100, risk=0.05
+    )
 
 
 def run_loop(rule, losses):

@@ -24,7 +24,7 @@ def test_paired_test_matches_worked_values():
     a, b = WSD["sync 160"], WSD["8 workers 160"]
     diff = compare_means(a, b)
     assert diff.mean == pytest.approx(0.015171, abs=1e-6)
-    assert diff.deviation == pytest.approx(0.00102202, abs=1e-8)
+    assert diff.sd == pytest.approx(0.00102202, abs=1e-8)
     assert diff.interval() == (pytest.approx(0.0126322, abs=1e-7), pytest.approx(0.0177098, abs=1e-7))
     assert diff.p == pytest.approx(0.00150933, abs=1e-8)
     assert Contrast(diff, 2).verdict() == "shown"
@@ -66,7 +66,10 @@ def test_a_recipe_against_a_fixed_loss():
     """80 published runs with the mean 3.2791425 against 3.28."""
     deviation = 0.00191025
     diff = Difference(3.2791425 - 3.28, deviation / 80**0.5, 79, 80, deviation)
-    assert (diff.mean / diff.error, diff.p / 2) == (pytest.approx(-4.015, abs=5e-4), pytest.approx(6.7e-5, abs=5e-7))
+    assert (diff.mean / diff.standard_error, diff.p / 2) == (
+        pytest.approx(-4.015, abs=5e-4),
+        pytest.approx(6.7e-5, abs=5e-7),
+    )
 
 
 def test_identical_runs_have_zero_difference():
@@ -165,7 +168,7 @@ def test_named_tests_match_scipy(seeds, are_pairs, reference):
     random = np.random.default_rng(0)
     a, b = ({seed: random.normal(3, 0.003) for seed in recipe_seeds} for recipe_seeds in (range(30), seeds))
     gap, expected = compare_means(a, b, are_pairs=are_pairs), reference(list(b.values()), list(a.values()))
-    assert (gap.t, gap.freedom, gap.p) == pytest.approx((expected.statistic, expected.df, expected.pvalue))
+    assert (gap.t, gap.df, gap.p) == pytest.approx((expected.statistic, expected.df, expected.pvalue))
     assert gap.interval() == pytest.approx(tuple(expected.confidence_interval()))
 
 
@@ -173,12 +176,12 @@ def test_a_clear_seed_effect_keeps_the_pairing_of_unequal_seed_sets():
     random = np.random.default_rng(0)
     a = {seed: random.normal(3, 0.02) for seed in range(8)}
     gap = compare_means(a, {seed: a[seed] + random.normal(-0.012, 0.0002) for seed in range(4)})
-    assert gap.pairs == 4 and gap.p < 1e-4
+    assert gap.num_pairs == 4 and gap.p < 1e-4
 
 
 def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
     pairs = [
-        compare_means(runs["sync 80"], runs["8 workers 80"], estimate_moderated_variance(runs)).pairs
+        compare_means(runs["sync 80"], runs["8 workers 80"], estimate_moderated_variance(runs)).num_pairs
         for runs in (WSD, COSINE)
     ]
     assert pairs == [3, 0]
@@ -186,7 +189,7 @@ def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
 
 def test_rounding_bounds_the_error_of_constant_differences():
     gap = compare_means({1: 3.31, 2: 3.33}, {1: 3.32, 2: 3.34})
-    assert gap.deviation == pytest.approx(0.01 / 6**0.5) and Contrast(gap, 2).verdict() == "undecided"
+    assert gap.sd == pytest.approx(0.01 / 6**0.5) and Contrast(gap, 2).verdict() == "undecided"
 
 
 def test_copies_of_a_loss_count_as_one_run():

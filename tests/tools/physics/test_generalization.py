@@ -29,9 +29,9 @@ def run(
         environment={},
         lineage=(),
         metrics=Metrics.from_records(records),
-        faults=(),
+        errors=(),
         has_process=False,
-        seen_at=0.0,
+        modified_at=0.0,
     )
 
 

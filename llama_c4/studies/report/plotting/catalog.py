@@ -21,7 +21,7 @@ def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
     """Build a thin loss curve for each worker, all in the colour of their run."""
     layers = []
     for kind in ("train", "validation", "final_validation"):
-        names = {key for record in run.of_kind(kind) for key in record if _WORKER_LOSS.fullmatch(key)}
+        names = {key for record in run.get_records(kind) for key in record if _WORKER_LOSS.fullmatch(key)}
         for name in sorted(names)[:MAX_WORKERS]:
             layers.append(
                 Layer(
@@ -49,7 +49,7 @@ _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
 def _build_gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
     """Build a layer for the gossip mixing strength γ, if it ever differs from 1."""
-    is_adaptive = any(record.get("mixing_gamma", 1) != 1 for record in run.of_kind("train"))
+    is_adaptive = any(record.get("mixing_gamma", 1) != 1 for record in run.get_records("train"))
     return (Layer("train", "mixing_gamma", width=1.8, alpha=1.0),) if is_adaptive else ()
 
 

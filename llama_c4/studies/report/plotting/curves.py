@@ -165,7 +165,7 @@ def extract_curve(run: RunSummary, kind: str, field: str, *, from_parent: bool =
     """
 
     def select(source: RunSummary) -> list[Record]:
-        return [r for r in source.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
+        return [r for r in source.get_records(kind) if r.get(field) is not None and r.get("targets") is not None]
 
     records = select(run)
     if from_parent and records and run.parent and run.origin and records[0]["targets"] > run.origin.targets:
@@ -179,7 +179,9 @@ def extract_communication_curve(run: RunSummary, kind: str, field: str) -> Curve
 
     Local steps send nothing, so several records can have the same byte count. The latest is kept.
     """
-    points = {r["bytes_sent"]: r[field] for r in run.of_kind(kind) if r.get("bytes_sent") and r.get(field) is not None}
+    points = {
+        r["bytes_sent"]: r[field] for r in run.get_records(kind) if r.get("bytes_sent") and r.get(field) is not None
+    }
     return Curve(np.array(list(points), dtype=np.float64), np.array(list(points.values()), dtype=np.float64))
 
 
@@ -213,7 +215,7 @@ def build_lines(runs: Sequence[RunSummary]) -> list[Line]:
 
 def group_sort_key(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
     """Combine the runs' sort keys (is diverged, kind of loss available, loss), so that groups sort by mean loss."""
-    sort_keys = [run.rank for run in group]
+    sort_keys = [run.sort_key for run in group]
     return (
         any(sort_key[0] for sort_key in sort_keys),
         max(sort_key[1] for sort_key in sort_keys),
@@ -234,7 +236,7 @@ def group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
 
 
 def _get_all_seeds(run: RunSummary) -> tuple[object, object]:
-    return run.draw, get_seeds(run.settings)  # they differ only for a branch with other seeds than its trunk
+    return run.pairing_seed, get_seeds(run.settings)  # they differ only for a branch with other seeds than its trunk
 
 
 def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:

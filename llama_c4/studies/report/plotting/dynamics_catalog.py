@@ -33,7 +33,7 @@ def _get_batch_size(run: RunSummary) -> tuple[float, str] | None:
 def _build_line_probe_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
     """Build curves of the loss change along the update direction, for a few updates."""
     curves = []
-    for row in subsample_rows([row for row in run.of_kind(DYNAMICS) if "line/changes" in row]):
+    for row in subsample_rows([row for row in run.get_records(DYNAMICS) if "line/changes" in row]):
         step_fractions, loss_changes = np.append(row["line/points"], 0.0), np.append(row["line/changes"], 0.0)
         order = step_fractions.argsort()  # the fractions can be negative
         layer = Layer(DYNAMICS, "line/changes", width=1.8, label=f"update {row['update']}")
@@ -48,7 +48,7 @@ def _build_density_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
             Layer(DYNAMICS, "spectrum/density", width=1.8, label=f"update {row['update']}"),
             Curve(row["spectrum/grid"], np.maximum(row["spectrum/density"], MIN_DENSITY)),
         )
-        for row in subsample_rows([row for row in run.of_kind(DYNAMICS) if "spectrum/density" in row])
+        for row in subsample_rows([row for row in run.get_records(DYNAMICS) if "spectrum/density" in row])
     ]
 
 
@@ -56,7 +56,7 @@ def _make_matrix_layers(prefix: str) -> Callable[[RunSummary], tuple[Layer, ...]
     """Return a function that builds one layer per matrix type, from the keys that start with `prefix`."""
 
     def layers(run: RunSummary) -> tuple[Layer, ...]:
-        names = dict.fromkeys(key for row in run.of_kind(DYNAMICS) for key in row if key.startswith(prefix))
+        names = dict.fromkeys(key for row in run.get_records(DYNAMICS) for key in row if key.startswith(prefix))
         kinds = {name: name.removeprefix(prefix).removesuffix(".weight") for name in names}
         return tuple(Layer(DYNAMICS, name, label=kind) for name, kind in kinds.items() if "_nonfinite" not in kind)
 

@@ -170,7 +170,9 @@ class Plot:
         by_layer: dict[tuple[str, str], tuple[Layer, dict[object, list[Curve]]]] = {}
         for run in line.runs:
             for layer, curve in self.extract_curves(run):
-                by_layer.setdefault((layer.kind, layer.field), (layer, {}))[1].setdefault(run.draw, []).append(curve)
+                by_layer.setdefault((layer.kind, layer.field), (layer, {}))[1].setdefault(run.pairing_seed, []).append(
+                    curve
+                )
         return [
             (layer, [average_curves(curves)[0] for curves in by_seed.values()]) for layer, by_seed in by_layer.values()
         ]

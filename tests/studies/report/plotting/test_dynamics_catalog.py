@@ -89,7 +89,7 @@ def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_
     (run.path / "dynamics" / "arrays" / "update_00000031.npz").write_bytes(b"no archive")
     np.savez(run.path / "dynamics" / "arrays" / "update_00000061.npz", other=np.zeros(1))
     reloaded = load_dynamics(read_run(run.path))
-    assert [Path(error.split(":")[0]).name for error in reloaded.faults] == [f"update_{k:08d}.npz" for k in (31, 61)]
+    assert [Path(error.split(":")[0]).name for error in reloaded.errors] == [f"update_{k:08d}.npz" for k in (31, 61)]
     assert len(BY_NAME["line_probe"].build_series(build_lines([reloaded]))) == 3
     write_report([run.path], tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text()
