@@ -68,13 +68,13 @@ def run(args: Namespace) -> int:
     from llama_c4.run.published.import_run import resolve_weights_path
 
     paths, all_overrides = split_paths_and_overrides(args)
-    launch_config, all_overrides = read_job_settings(args, all_overrides)
+    resources, all_overrides = read_job_settings(args, all_overrides)
     analysis_overrides, overrides = ANALYSIS_GROUP.split(all_overrides)
     check_keys(args.command, overrides, (*ANALYSIS_KEYS, "run.code_change"), "analysis.*")
     settings, at = parse_analysis_config(analysis_overrides), parse_at(args.at)
     paths = [resolve_checkpoint(resolve_weights_path(path, at=at), args.worker) for path in paths]
-    if launch_config is not None:
-        return _run_as_jobs(paths, settings, overrides, args, at=at, launch=launch_config)
+    if resources is not None:
+        return _run_as_jobs(paths, settings, overrides, args, at=at, resources=resources)
     with fast_torch_import():
         from llama_c4.analysis.runner import run_analysis
 
@@ -90,7 +90,7 @@ def _run_as_jobs(
     args: Namespace,
     *,
     at: UpdateSelection,
-    launch: LaunchConfig,
+    resources: LaunchConfig,
 ) -> int:
     """Submit the analyses as jobs, and return the exit code.
 
@@ -99,7 +99,7 @@ def _run_as_jobs(
     """
     with fast_torch_import():
         from llama_c4.analysis.shares import shares
-        from llama_c4.launch.stages import load_cluster
+        from llama_c4.launch.job_arrays import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES
 
@@ -133,7 +133,11 @@ def _run_as_jobs(
             ]
     stages = {"analyse": measure_units, "results": merge_units}
     return run_work(
-        stages, num_jobs=args.jobs or len(merge_units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
+        stages,
+        num_jobs=args.jobs or len(merge_units),
+        launcher=args.on,
+        resources=resources,
+        outputs=DEFAULT_OUTPUT_DIR,
     )
 
 

@@ -9,7 +9,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from llama_c4.commands.command import ON_HELP, RATE_HELP, Command, add_config_dir
-from llama_c4.launch.stages import CLUSTERS
+from llama_c4.launch.job_arrays import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -42,7 +42,7 @@ def run(args: Namespace) -> int:
 
     return run_campaign(
         args.path,
-        on=args.on,  # the launcher's name
+        launcher_flag=args.on,
         folder=args.folder,
         rates=args.rate,  # throughputs in tokens per second, for the time estimate
         dry_run=args.dry_run,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from llama_c4.config.conf_files import CONFIG_DIR
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
-from llama_c4.launch.stages import CLUSTERS
+from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
@@ -155,15 +155,15 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     if args.jobs is not None and args.jobs < 1:
         raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
     launcher_overrides, other_overrides = split_launcher_overrides(overrides, args.on)
-    args.on, launch_config = select_work_launcher(launcher_overrides, args.on) if launcher_overrides else (None, None)
-    if launch_config is None and args.jobs is not None:
+    args.on, resources = select_work_launcher(launcher_overrides, args.on) if launcher_overrides else (None, None)
+    if resources is None and args.jobs is not None:
         raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {LAUNCHER_HINT}.")
-    if launch_config is not None and not args.trust_code and (folder := find_enclosing_run(Path("module.py"))):
+    if resources is not None and not args.trust_code and (folder := find_enclosing_run(Path("module.py"))):
         raise ConfigError(  # `python -m` starts each job, and prefers the modules in the working directory
             f"{folder}: jobs would import Python files from this run folder. Start from another directory, or add "
             "--trust-code."
         )
-    return launch_config, other_overrides
+    return resources, other_overrides
 
 
 def resolve_run_path(name: str) -> Path:

@@ -67,21 +67,21 @@ def run(args: Namespace) -> int:
     """
     task_options = read_task_options(args)
     paths, all_overrides = split_paths_and_overrides(args)
-    launch_config, overrides = read_job_settings(args, all_overrides)
+    resources, overrides = read_job_settings(args, all_overrides)
     check_keys(args.command, overrides, EVALUATION_KEYS)
     paths = [resolve_checkpoint(path, args.worker) for path in paths]
     if task_options is not None:
-        return run_tasks(paths, overrides, task_options, args, launch_config)
-    if launch_config is not None:
-        return _run_as_jobs(paths, overrides, args, launch_config)
+        return run_tasks(paths, overrides, task_options, args, resources)
+    if resources is not None:
+        return _run_as_jobs(paths, overrides, args, resources)
     for path in paths:
         evaluate(str(path), overrides, is_subset=args.subset, worker=args.worker, trust_code=args.trust_code)
     return 0
 
 
-def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, launch: LaunchConfig) -> int:
+def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, resources: LaunchConfig) -> int:
     with fast_torch_import():
-        from llama_c4.launch.stages import load_cluster
+        from llama_c4.launch.job_arrays import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
@@ -102,7 +102,11 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, l
         )
         units.append(WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest))
     return run_work(
-        {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
+        {"evaluate": units},
+        num_jobs=args.jobs or len(units),
+        launcher=args.on,
+        resources=resources,
+        outputs=DEFAULT_OUTPUT_DIR,
     )
 
 

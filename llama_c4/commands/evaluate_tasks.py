@@ -137,18 +137,18 @@ def _is_task_name(word: str) -> bool:
 
 
 def run_tasks(
-    paths: Sequence[Path], overrides: list[str], options: TaskOptions, args: Namespace, launch: LaunchConfig | None
+    paths: Sequence[Path], overrides: list[str], options: TaskOptions, args: Namespace, resources: LaunchConfig | None
 ) -> int:
     """Evaluate each checkpoint in this process, or in the jobs of a launcher."""
     with fast_torch_import():
-        from llama_c4.launch.stages import load_cluster
+        from llama_c4.launch.job_arrays import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
         from llama_c4.run.loading.stored_model import hash_model_code
 
     with _keep_stdout_clean(options):
         suite = _load_suite(options)  # also downloads the datasets for jobs, whose nodes may have no network
-    is_remote = launch is not None and not load_cluster(args.on).is_local
+    is_remote = resources is not None and not load_cluster(args.on).is_local
     local_overrides = [*overrides, *INSPECTION_OVERRIDES] if is_remote else None
     units = []
     for path in paths:
@@ -156,7 +156,7 @@ def run_tasks(
             run = open_run(path, overrides, local_overrides=local_overrides, trust_code=args.trust_code)
             run.take(args.worker)
             _check_tokenizer(run, overrides)
-        if launch is None:
+        if resources is None:
             print(_evaluate(run, suite, overrides, options, args.worker), flush=True)
             continue
         arguments = {"path": str(run.path), "overrides": overrides, "options": asdict(options), "worker": args.worker}
@@ -164,10 +164,14 @@ def run_tasks(
         call = f"{__name__}:evaluate_tasks"
         digest = run.tokenizer.fingerprint + hash_model_code(run.config.model, trust_code=args.trust_code)
         units.append(WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest))
-    if launch is None:
+    if resources is None:
         return 0
     return run_work(
-        {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
+        {"evaluate": units},
+        num_jobs=args.jobs or len(units),
+        launcher=args.on,
+        resources=resources,
+        outputs=DEFAULT_OUTPUT_DIR,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import ON_HELP, OVERRIDES_HELP, RATE_HELP, Command, add_config_dir, add_overrides
-from llama_c4.launch.stages import CLUSTERS
+from llama_c4.launch.job_arrays import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -23,7 +23,9 @@ def run(args: Namespace) -> int:
     from llama_c4.launch.campaign.preflight import run_preflight
 
     # `on` is the launcher's name, and `rates` are throughputs in tokens per second.
-    return run_preflight(args.rest, multirun=args.multirun, on=args.on, rates=args.rate, measure=args.measure)
+    return run_preflight(
+        args.rest, multirun=args.multirun, launcher_flag=args.on, rates=args.rate, measure=args.measure
+    )
 
 
 COMMANDS = [

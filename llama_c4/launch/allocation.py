@@ -13,8 +13,8 @@ import subprocess
 import tempfile
 from collections.abc import Mapping, MutableMapping, Sequence
 
+from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.stages import Stage
 from llama_c4.runtime.hardware.nvidia_driver import parse_visible_devices
 
 CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
@@ -80,11 +80,11 @@ def build_gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
     return dict.fromkeys(names, ",".join(gpus))
 
 
-def check_gpu_requests(stages: Sequence[Stage], num_gpus: int) -> list[str]:
+def check_gpu_requests(arrays: Sequence[JobArray], num_gpus: int) -> list[str]:
     """Return one message per request for more than this machine's `num_gpus`."""
     return [
-        f"{stage.name}: {stage.resources.describe(field)}: this machine has {num_gpus} GPUs. Request fewer."
-        for stage in stages
-        for field, count in stage.resources.gpu_requests.items()
+        f"{array.name}: {array.resources.describe(field)}: this machine has {num_gpus} GPUs. Request fewer."
+        for array in arrays
+        for field, count in array.resources.gpu_requests.items()
         if count > num_gpus
     ]

@@ -23,10 +23,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.allocation import limit_threads, read_allocated_cores
 from llama_c4.launch.job import Attempt, begin, read_submission, run_job_function, was_cancelled
+from llama_c4.launch.job_arrays import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
-from llama_c4.launch.paths import SlotPaths, read_record
+from llama_c4.launch.paths import JobPaths, read_record
 from llama_c4.launch.slurm.requeue import is_preempted, read_restart_count, record_timeout_and_check_limit, requeue
-from llama_c4.launch.stages import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
@@ -46,10 +46,10 @@ def train_slot(folder: Path, stage: str, slot: int) -> int:
     from llama_c4.launch.stored_jobs import load_job
     from llama_c4.run.hydra.job import run_hydra_job
 
-    paths = SlotPaths(folder, stage, slot)
+    paths = JobPaths(folder, stage, slot)
     submission = find_latest_submission(read_manifest(folder), stage, slot)
     num_tasks = 1 if submission is None else submission.resources.num_tasks
-    is_srun_rank = num_tasks > 1 and submission is not None and submission.cluster == "slurm"
+    is_srun_rank = num_tasks > 1 and submission is not None and submission.launcher == "slurm"
     if is_srun_rank and (size := read_rank_info().size) != num_tasks:
         raise ConfigError(
             f"the job has {num_tasks} tasks, but its environment sets the world size to {size}. Do not set RANK and "
@@ -83,7 +83,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
         SystemExit: The job did not succeed.
     """
     stop = _catch_stop_signals()
-    task_id, paths = _read_job_id(), SlotPaths(Path(folder), stage, slot)
+    task_id, paths = _read_job_id(), JobPaths(Path(folder), stage, slot)
     submission = read_submission(paths)
     limit_threads(read_allocated_cores(os.environ, submission.resources.tasks_per_node or 1), os.environ)
     if submission.resources.num_tasks > 1 and os.environ["SLURM_PROCID"] != "0":
@@ -109,7 +109,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     _exit_with(result)
 
 
-def _run_follower(paths: SlotPaths, submission: Submission, job_id: str, stop: StopRequest) -> None:
+def _run_follower(paths: JobPaths, submission: Submission, job_id: str, stop: StopRequest) -> None:
     """Run a rank other than 0. It reads the same files as rank 0, so it skips the same jobs instead of waiting for it.
 
     srun ends all ranks once any exits with an error. This rank therefore exits with 0 after a stop, and after a failure
@@ -136,7 +136,7 @@ def _read_job_id() -> str:
     return os.environ["SLURM_JOB_ID"] if array_id is None else f"{array_id}_{os.environ['SLURM_ARRAY_TASK_ID']}"
 
 
-def _has_state(paths: SlotPaths, job_id: str, states: Sequence[str]) -> bool:
+def _has_state(paths: JobPaths, job_id: str, states: Sequence[str]) -> bool:
     record = read_record(paths)
     return record is not None and record.job == job_id and record.state in states
 
@@ -167,11 +167,11 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run one job of the local launcher."""
     parser = argparse.ArgumentParser(prog="python -m llama_c4.launch.entry")
     parser.add_argument("folder", type=Path)
-    parser.add_argument("stage")
-    parser.add_argument("slot", type=int)
+    parser.add_argument("array_name")
+    parser.add_argument("index", type=int)
     parser.add_argument("--device", type=int, default=None)
     args = parser.parse_args(argv)
-    paths = SlotPaths(args.folder, args.stage, args.slot)
+    paths = JobPaths(args.folder, args.array_name, args.index)
     try:
         lock = FolderLock(paths.lock.parent, paths.lock.name)  # held until the process exits
     except FolderBusyError:
@@ -180,7 +180,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         lock.release()
         return
     _catch_stop_signals()
-    attempt = begin(args.folder, args.stage, args.slot, job=None, device=args.device)
+    attempt = begin(args.folder, args.array_name, args.index, job=None, device=args.device)
     _log_attempt(attempt)
     result = run_job_function(paths, attempt.submission)
     attempt.write_result(result)
@@ -208,8 +208,8 @@ def _redirect_output(path: Path) -> None:
 def _log_attempt(attempt: Attempt) -> None:
     record = attempt.record
     logger.info(
-        f"--- {attempt.paths.stage} {attempt.paths.slot}, attempt {record.starts}, job {record.job or record.pid}, "
-        f"{record.host}, {record.time}"
+        f"--- {attempt.paths.array_name} {attempt.paths.index}, attempt {record.attempts}, "
+        f"job {record.job or record.pid}, {record.host}, {record.time}"
     )
 
 

@@ -10,63 +10,62 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from llama_c4.launch.job_arrays import DONE_STATES, JobArray, JobStatus
 from llama_c4.launch.manifest import (
     Submission,
-    create_submission,
+    begin_submission,
     find_latest_submission,
     read_manifest,
     record_event,
-    record_submitting,
 )
-from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, read_record, write_record
-from llama_c4.launch.stages import DONE_STATES, SlotStatus, Stage
+from llama_c4.launch.paths import JobPaths, JobRecord, make_folders, read_record, write_record
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobState
 
-IsAlive = Callable[[SlotPaths], bool]
+IsAlive = Callable[[JobPaths], bool]
 
 
-def enqueue(folder: Path, stages: Sequence[Stage], *, cluster: str, is_alive: IsAlive) -> None:
+def enqueue(folder: Path, arrays: Sequence[JobArray], *, launcher: str, is_alive: IsAlive) -> None:
     """Add the new, failed, stopped and cancelled jobs to the manifest.
 
     Args:
-        cluster: The launcher's name.
         is_alive: Checks whether a job's process is running.
     """
-    code_hash = compute_source_sha256()
-    for stage in stages:
-        make_folders(folder, stage.name)
-        stage_statuses = read_statuses(folder, [stage], is_alive=is_alive)
+    source_hash = compute_source_sha256()
+    for array in arrays:
+        make_folders(folder, array.name)
+        array_statuses = read_statuses(folder, [array], is_alive=is_alive)
         submissions = read_manifest(folder)
         queued = {
-            s.slot
-            for s in stage_statuses
-            if s.state == "pending" and find_latest_submission(submissions, stage.name, s.slot) is not None
+            s.index
+            for s in array_statuses
+            if s.state == "pending" and find_latest_submission(submissions, array.name, s.index) is not None
         }
-        slots = [s.slot for s in stage_statuses if s.state not in (*DONE_STATES, "running") and s.slot not in queued]
-        if slots:
-            submission = create_submission(folder, stage, slots, cluster=cluster, source_hash=code_hash)
-            record_submitting(folder, submission)
+        indices = [
+            s.index for s in array_statuses if s.state not in (*DONE_STATES, "running") and s.index not in queued
+        ]
+        if indices:
+            submission = begin_submission(folder, array, indices, launcher=launcher, source_hash=source_hash)
             record_event(folder, "submitted", submission, job=None)
 
 
-def read_statuses(folder: Path, stages: Sequence[Stage], *, is_alive: IsAlive) -> list[SlotStatus]:
+def read_statuses(folder: Path, arrays: Sequence[JobArray], *, is_alive: IsAlive) -> list[JobStatus]:
     """Derive each job's status from its record and from whether its process is alive."""
     submissions = read_manifest(folder)
     return [
-        _read_status(folder, submissions, stage.name, slot, is_alive)
-        for stage in stages
-        for slot in range(stage.num_slots)
+        _read_status(folder, submissions, array.name, index, is_alive)
+        for array in arrays
+        for index in range(array.num_jobs)
     ]
 
 
 def _read_status(
-    folder: Path, submissions: Sequence[Submission], stage: str, slot: int, is_alive: IsAlive
-) -> SlotStatus:
-    paths = SlotPaths(folder, stage, slot)
-    submission, record = find_latest_submission(submissions, stage, slot), read_record(paths)
+    folder: Path, submissions: Sequence[Submission], array_name: str, index: int, is_alive: IsAlive
+) -> JobStatus:
+    paths = JobPaths(folder, array_name, index)
+    submission, record = find_latest_submission(submissions, array_name, index), read_record(paths)
     if record is None or submission is None:
-        return SlotStatus(stage=stage, slot=slot, state="pending")
+        return JobStatus(array_name=array_name, index=index, state="pending")
     state: JobState = record.state
     reason = record.reason
     if is_alive(paths):
@@ -79,22 +78,21 @@ def _read_status(
             "the process exited without recording a result (it was killed, or the machine went down)",
         )
     job = None if record.pid is None else str(record.pid)
-    # `starts` is the number of attempts.
-    return SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=record.starts, reason=reason)
+    return JobStatus(array_name=array_name, index=index, state=state, job=job, attempts=record.attempts, reason=reason)
 
 
-def end_pending_job(folder: Path, status: SlotStatus, state: JobState, reason: str) -> None:
+def end_pending_job(folder: Path, status: JobStatus, state: JobState, reason: str) -> None:
     """Record the final state of a pending job that will not run."""
-    paths = SlotPaths(folder, status.stage, status.slot)
-    submission = find_latest_submission(read_manifest(folder), status.stage, status.slot)
+    paths = JobPaths(folder, status.array_name, status.index)
+    submission = find_latest_submission(read_manifest(folder), status.array_name, status.index)
     if submission is not None:
-        record = SlotRecord(state=state, submission=submission.name, starts=status.starts, reason=reason)
+        record = JobRecord(state=state, submission=submission.name, attempts=status.attempts, reason=reason)
         write_record(paths, record)
 
 
-def set_final_state(folder: Path, status: SlotStatus, state: JobState, reason: str) -> None:
+def set_final_state(folder: Path, status: JobStatus, state: JobState, reason: str) -> None:
     """Overwrite the state and reason in a job's existing record."""
-    paths = SlotPaths(folder, status.stage, status.slot)
+    paths = JobPaths(folder, status.array_name, status.index)
     record = read_record(paths)
     if record is not None:
         write_record(paths, dataclasses.replace(record, state=state, reason=reason))

@@ -2,7 +2,7 @@
 
 A launcher passes only the job folder, the stage (job array) and the slot (the job's index in the stage). The function
 to run and its settings are read from the folder's submission log (the manifest). The job writes a status file
-(`SlotRecord`) when it starts and when it ends, so its status can be read without asking the scheduler.
+(`JobRecord`) when it starts and when it ends, so its status can be read without asking the scheduler.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
-from llama_c4.launch.paths import SlotPaths, SlotRecord, count_planned_slots, read_record, write_record
+from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobOutcome, run_job
@@ -37,16 +37,16 @@ class Attempt:
         record: The job's record as written when the attempt began.
     """
 
-    paths: SlotPaths
+    paths: JobPaths
     submission: Submission
-    record: SlotRecord
+    record: JobRecord
 
     def write_result(self, result: JobOutcome) -> None:
         """Write the attempt's result to the job's record."""
         write_record(self.paths, dataclasses.replace(self.record, state=result.state, reason=result.reason))
 
 
-def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int | None = None) -> Attempt:
+def begin(folder: Path, array_name: str, index: int, *, job: str | None, device: int | None = None) -> Attempt:
     """Look up the job's submission and record the job as running.
 
     Args:
@@ -55,12 +55,12 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
     Raises:
         CheckpointError: The manifest has no submission of this job.
     """
-    paths = SlotPaths(Path(folder), stage, slot)
+    paths = JobPaths(Path(folder), array_name, index)
     submission, previous_record = read_submission(paths), read_record(paths)
-    record = SlotRecord(
+    record = JobRecord(
         state="running",
         submission=submission.name,
-        starts=1 + (0 if previous_record is None else previous_record.starts),  # number of attempts
+        attempts=1 + (0 if previous_record is None else previous_record.attempts),
         job=job,
         device=device,
         host=socket.gethostname(),
@@ -71,41 +71,41 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
     return Attempt(paths, submission, record)
 
 
-def read_submission(paths: SlotPaths) -> Submission:
+def read_submission(paths: JobPaths) -> Submission:
     """Read a job's latest submission. Raises CheckpointError if the manifest has none."""
-    submission = find_latest_submission(read_manifest(paths.folder), paths.stage, paths.slot)
+    submission = find_latest_submission(read_manifest(paths.folder), paths.array_name, paths.index)
     if submission is None:
         raise CheckpointError(
-            f"{paths.folder}: the manifest has no job {paths.slot} of stage {paths.stage}. Submit it first."
+            f"{paths.folder}: the manifest has no job {paths.index} of stage {paths.array_name}. Submit it first."
         )
     return submission
 
 
-def was_cancelled(paths: SlotPaths) -> bool:
+def was_cancelled(paths: JobPaths) -> bool:
     """Check whether the job's latest submission was cancelled before the job began."""
     record, submission = (
         read_record(paths),
-        find_latest_submission(read_manifest(paths.folder), paths.stage, paths.slot),
+        find_latest_submission(read_manifest(paths.folder), paths.array_name, paths.index),
     )
     is_current = record is not None and submission is not None and record.submission == submission.name
     return is_current and record is not None and record.state == "cancelled"
 
 
-def run_job_function(paths: SlotPaths, submission: Submission) -> JobOutcome:
+def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
     """Run the job's function without writing its record. Exceptions are logged and become the outcome."""
     is_needed = True
 
     def run() -> int | None:
         nonlocal is_needed
-        num_planned = count_planned_slots(paths)
-        if not (is_needed := num_planned is None or paths.slot < num_planned):
+        num_planned = count_planned_jobs(paths)
+        if not (is_needed := num_planned is None or paths.index < num_planned):
             return None
         check_code_version(submission)
         if minutes := submission.resources.timeout_min:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [submission])
             timer.daemon = True
             timer.start()
-        return import_function(submission.call)(paths.folder, paths.stage, paths.slot)
+        return import_function(submission.array.call)(paths.folder, paths.array_name, paths.index)
 
     outcome = run_job(run)
     return outcome if is_needed else JobOutcome("skipped", "not needed: the stage's plan has fewer runs")
@@ -125,7 +125,7 @@ def import_function(call: str) -> Callable[..., Any]:
 
 def check_code_version(submission: Submission) -> None:
     """Raise UserError if the source code has changed since submission and the setting `code_change` is `refuse`."""
-    if compute_source_sha256() == submission.code:
+    if compute_source_sha256() == submission.source_hash:
         return
     message = f"the llama_c4 source code has changed since {submission.name} was submitted"
     if submission.resources.code_change == "refuse":

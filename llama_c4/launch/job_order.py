@@ -7,61 +7,63 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import SlotPaths
-from llama_c4.launch.stages import Stage
+from llama_c4.launch.paths import JobPaths
 from llama_c4.runtime.atomic_io import read_json
 
 
-class JobRef(NamedTuple):
+@dataclass(frozen=True)
+class JobRef:
     """A job, given by its resolved job folder and its index in the stage. Related stages have the same name."""
 
     folder: Path
-    slot: int
+    index: int
 
     def to_json(self, own_folder: Path) -> dict[str, Any]:
         """Convert to the value of `after` in the plan.json of `own_folder`."""
-        return {"folder": os.path.relpath(self.folder, own_folder.resolve()), "slot": self.slot}
+        return {"folder": os.path.relpath(self.folder, own_folder.resolve()), "slot": self.index}
 
 
-def read_predecessors(folder: Path, stage: str) -> dict[int, JobRef]:
+def read_predecessors(folder: Path, array_name: str) -> dict[int, JobRef]:
     """Map each job of a stage to the job that it waits for, if any."""
     try:
-        runs = read_json(SlotPaths(folder, stage, 0).plan)["runs"]
+        runs = read_json(JobPaths(folder, array_name, 0).plan)["runs"]
         return {
-            slot: JobRef((folder / run["after"]["folder"]).resolve(), int(run["after"]["slot"]))
-            for slot, run in enumerate(runs)
+            index: JobRef((folder / run["after"]["folder"]).resolve(), int(run["after"]["slot"]))
+            for index, run in enumerate(runs)
             if isinstance(run, dict) and "after" in run
         }
     except (CheckpointError, KeyError, TypeError, ValueError):  # the jobs report a missing or corrupt plan
         return {}
 
 
-def find_last_stage(folder: Path, name: str) -> Stage | None:
+def find_last_array(folder: Path, name: str) -> JobArray | None:
     """Return a stage of another job folder as it was last submitted, or None if the folder is gone or corrupt."""
     try:
-        return next((s.as_stage for s in reversed(read_manifest(folder)) if s.stage == name), None)
+        return next((s.array for s in reversed(read_manifest(folder)) if s.array.name == name), None)
     except CheckpointError:
         return None
 
 
 def split_into_waves(
-    folder: Path, slots: Sequence[int], predecessors: Mapping[int, JobRef], *, separate_last: bool = False
+    folder: Path, indices: Sequence[int], predecessors: Mapping[int, JobRef], *, separate_last: bool = False
 ) -> list[list[int]]:
     """Group jobs so that each comes in a later group than its predecessor.
 
     Args:
         separate_last: Give the jobs that nothing waits for groups of their own, so that they delay no other job.
     """
-    own_folder, depths = folder.resolve(), dict.fromkeys(slots, 0)
-    for slot in slots:
-        job = JobRef(own_folder, slot)
-        while job.folder == own_folder and job.slot in predecessors and depths[slot] <= len(predecessors):
-            job, depths[slot] = predecessors[job.slot], depths[slot] + 1
+    own_folder, depths = folder.resolve(), dict.fromkeys(indices, 0)
+    for index in indices:
+        job = JobRef(own_folder, index)
+        while job.folder == own_folder and job.index in predecessors and depths[index] <= len(predecessors):
+            job, depths[index] = predecessors[job.index], depths[index] + 1
     awaited = set(predecessors.values())
-    keys = {slot: (depths[slot], separate_last and JobRef(own_folder, slot) not in awaited) for slot in slots}
-    return [[slot for slot in slots if keys[slot] == key] for key in sorted(set(keys.values()))]
+    keys = {index: (depths[index], separate_last and JobRef(own_folder, index) not in awaited) for index in indices}
+    return [[index for index in indices if keys[index] == key] for key in sorted(set(keys.values()))]

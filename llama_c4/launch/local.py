@@ -29,11 +29,11 @@ from llama_c4.launch.allocation import (
     list_visible_gpus,
 )
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, set_final_state
-from llama_c4.launch.job_order import JobRef, find_last_stage, read_predecessors
-from llama_c4.launch.manifest import find_latest_submission, list_submitted_stages, read_manifest
+from llama_c4.launch.job_arrays import JobArray, JobStatus, find_blocker, is_ready
+from llama_c4.launch.job_order import JobRef, find_last_array, read_predecessors
+from llama_c4.launch.manifest import find_latest_submission, list_submitted_arrays, read_manifest
 from llama_c4.launch.monitor import StatusLogger
-from llama_c4.launch.paths import SlotPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
-from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
+from llama_c4.launch.paths import JobPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock, is_locked
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
 
@@ -50,28 +50,28 @@ class LocalCluster:
 
     is_local = True
 
-    def check_stages(self, stages: Sequence[Stage]) -> list[str]:
-        return check_gpu_requests(stages, len(list_visible_gpus()))
+    def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
+        return check_gpu_requests(arrays, len(list_visible_gpus()))
 
-    def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
-        for stage in stages:
-            make_submitit_folder(folder, stage.resources)
-        enqueue(folder, stages, cluster="local", is_alive=_is_alive)
+    def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
+        for array in arrays:
+            make_submitit_folder(folder, array.resources)
+        enqueue(folder, arrays, launcher="local", is_alive=_is_alive)
 
-    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
-        return read_statuses(folder, stages, is_alive=_is_alive)
+    def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
+        return read_statuses(folder, arrays, is_alive=_is_alive)
 
-    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+    def find_active(self, folder: Path, array: JobArray) -> set[int]:
         states = ("running", "pending") if is_locked(jobs_folder(folder) / LOCK_FILE) else ("running",)
-        return {status.slot for status in self.read_statuses(folder, [stage]) if status.state in states}
+        return {status.index for status in self.read_statuses(folder, [array]) if status.state in states}
 
-    def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
+    def cancel(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Cancel pending jobs, ask running jobs to save a checkpoint, and kill those that take too long.
 
         Raises:
             ConfigError: A job is running on another host; nothing was cancelled.
         """
-        job_statuses = self.read_statuses(folder, stages)
+        job_statuses = self.read_statuses(folder, arrays)
         running = [status for status in job_statuses if status.state == "running"]
         pids = [_read_local_pid(folder, status) for status in running]
         for status in job_statuses:
@@ -81,13 +81,13 @@ class LocalCluster:
             _send_signal(pid, signal.SIGTERM)
         deadline = time.monotonic() + CANCEL_SECONDS
         for status in running:
-            paths = SlotPaths(folder, status.stage, status.slot)
+            paths = JobPaths(folder, status.array_name, status.index)
             while _is_alive(paths) and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)
             if _is_alive(paths):
                 _send_signal(_read_local_pid(folder, status), signal.SIGKILL)
-        for updated in self.read_statuses(folder, stages):
-            was_running = any((s.stage, s.slot) == (updated.stage, updated.slot) for s in running)
+        for updated in self.read_statuses(folder, arrays):
+            was_running = any((s.array_name, s.index) == (updated.array_name, updated.index) for s in running)
             if was_running and updated.state in ("stopped", "failed"):
                 set_final_state(folder, updated, "cancelled", "cancelled")
 
@@ -107,23 +107,23 @@ class LocalCluster:
         while driver.poll() is None and is_locked(jobs_folder(folder) / LOCK_FILE) is False:
             time.sleep(POLL_SECONDS / 4)
 
-    def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
+    def wait(self, folder: Path, arrays: Sequence[JobArray], *, log_prefix: str = "") -> None:
         """Start jobs as devices become free, until no job is running and none can start.
 
         If several processes wait on the same folder, only the one that holds its lock starts jobs. The others monitor
         them, and take over if that process dies. A job that was stopped by a signal is not restarted until the user
         runs the command again.
         """
-        queue, status_logger = _Queue(folder, stages), StatusLogger(log_prefix)
+        queue, status_logger = _Queue(folder, arrays), StatusLogger(log_prefix)
         lock: FolderLock | None = None
         try:
             while True:
                 lock = lock or _try_driver_lock(folder)
                 if lock is not None:
                     queue.start_ready_jobs()
-                job_statuses = self.read_statuses(folder, stages)
+                job_statuses = self.read_statuses(folder, arrays)
                 status_logger.update(job_statuses)
-                if not queue.is_busy(job_statuses) and not _can_progress(stages, job_statuses):
+                if not queue.is_busy(job_statuses) and not _can_progress(arrays, job_statuses):
                     return
                 time.sleep(POLL_SECONDS)
         finally:
@@ -134,62 +134,62 @@ class LocalCluster:
 class _Queue:
     """Schedules the jobs of a folder, and tracks the processes that this driver started."""
 
-    def __init__(self, folder: Path, stages: Sequence[Stage]) -> None:
-        self._folder, self._stages = folder, stages
+    def __init__(self, folder: Path, arrays: Sequence[JobArray]) -> None:
+        self._folder, self._arrays = folder, arrays
         self._children: dict[JobKey, tuple[subprocess.Popen[bytes], int]] = {}
         gpus = list_visible_gpus()
-        gpus_per_job = max([stage.resources.num_gpus or 1 for stage in stages], default=1)
+        gpus_per_job = max([array.resources.num_gpus or 1 for array in arrays], default=1)
         self._gpu_groups = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
         # The setting `slots` limits the number of concurrent jobs.
-        job_limits = [stage.resources.slots for stage in stages if stage.resources.slots is not None]
+        job_limits = [array.resources.slots for array in arrays if array.resources.slots is not None]
         self._num_devices = max(job_limits) if job_limits else max(1, len(self._gpu_groups))
-        if job_gib := max((stage.resources.mem_gb or 0 for stage in stages), default=0):
+        if job_gib := max((array.resources.mem_gb or 0 for array in arrays), default=0):
             total_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
             self._num_devices = max(1, min(self._num_devices, int(total_gib / job_gib)))
 
-    def is_busy(self, job_statuses: Sequence[SlotStatus]) -> bool:
+    def is_busy(self, job_statuses: Sequence[JobStatus]) -> bool:
         """Check whether any job is running, including child processes that are still starting or not yet reaped."""
         return bool(self._children) or any(s.state == "running" for s in job_statuses)
 
     def start_ready_jobs(self) -> None:
         """Assign free devices to the jobs whose dependencies are satisfied, in stage order."""
         self._reap_processes()
-        for stage in self._stages:
-            job_statuses = read_statuses(self._folder, self._stages, is_alive=_is_alive)
-            stage_statuses = [s for s in job_statuses if s.stage == stage.name]
-            blocker = find_blocker(stage, job_statuses)  # why a failed dependency blocks the stage, if one does
-            waiting = self._list_waiting(stage, stage_statuses)
-            for status in stage_statuses:
-                if status.state != "pending" or (stage.name, status.slot) in self._list_live_children():
+        for array in self._arrays:
+            job_statuses = read_statuses(self._folder, self._arrays, is_alive=_is_alive)
+            array_statuses = [s for s in job_statuses if s.array_name == array.name]
+            blocker = find_blocker(array, job_statuses)  # why a failed dependency blocks the stage, if one does
+            waiting = self._list_waiting(array, array_statuses)
+            for status in array_statuses:
+                if status.state != "pending" or (array.name, status.index) in self._list_live_children():
                     continue
-                if status.slot in waiting:
+                if status.index in waiting:
                     continue
                 if blocker:
                     end_pending_job(self._folder, status, "cancelled", blocker)
-                elif is_ready(stage, job_statuses) and self._is_below_parallel_limit(stage, stage_statuses):
+                elif is_ready(array, job_statuses) and self._is_below_parallel_limit(array, array_statuses):
                     free_devices = self._list_free_devices(job_statuses)
                     if not free_devices:
                         return
-                    self._start(stage, status.slot, free_devices[0])
+                    self._start(array, status.index, free_devices[0])
 
-    def _list_waiting(self, stage: Stage, stage_statuses: Sequence[SlotStatus]) -> set[int]:
+    def _list_waiting(self, array: JobArray, array_statuses: Sequence[JobStatus]) -> set[int]:
         """List the jobs whose predecessor (see job_order.py) is running or will start."""
-        predecessors, own_folder = read_predecessors(self._folder, stage.name), self._folder.resolve()
-        active = {JobRef(own_folder, s.slot) for s in stage_statuses if s.state in ("pending", "running")}
+        predecessors, own_folder = read_predecessors(self._folder, array.name), self._folder.resolve()
+        active = {JobRef(own_folder, s.index) for s in array_statuses if s.state in ("pending", "running")}
         for folder in {job.folder for job in predecessors.values()} - {own_folder}:
-            if (other_stage := find_last_stage(folder, stage.name)) is not None:
-                active |= {JobRef(folder, slot) for slot in LocalCluster().find_active(folder, other_stage)}
-        return {slot for slot, job in predecessors.items() if job in active}
+            if (other_array := find_last_array(folder, array.name)) is not None:
+                active |= {JobRef(folder, index) for index in LocalCluster().find_active(folder, other_array)}
+        return {index for index, job in predecessors.items() if job in active}
 
     def _reap_processes(self) -> None:
         """Reap exited processes. A job that died before writing a record is marked as failed, not restarted."""
         ended = {key: process for key, (process, _) in self._children.items() if process.poll() is not None}
-        for status in read_statuses(self._folder, self._stages, is_alive=_is_alive):
-            process = ended.get((status.stage, status.slot))
+        for status in read_statuses(self._folder, self._arrays, is_alive=_is_alive):
+            process = ended.get((status.array_name, status.index))
             if process is None:
                 continue
-            del self._children[status.stage, status.slot]
-            paths = SlotPaths(self._folder, status.stage, status.slot)
+            del self._children[status.array_name, status.index]
+            paths = JobPaths(self._folder, status.array_name, status.index)
             record = read_record(paths)  # a job that began and was then resubmitted is also pending, so compare pids
             has_begun = record is not None and record.pid == process.pid
             if process.returncode and status.state == "pending" and not has_begun:
@@ -199,57 +199,59 @@ class _Queue:
     def _list_live_children(self) -> list[JobKey]:
         return [key for key, (process, _) in self._children.items() if process.poll() is None]
 
-    def _is_below_parallel_limit(self, stage: Stage, stage_statuses: Sequence[SlotStatus]) -> bool:
-        running = {status.slot for status in stage_statuses if status.state == "running"}
-        running |= {slot for name, slot in self._list_live_children() if name == stage.name}
-        return stage.resources.parallel is None or len(running) < stage.resources.parallel
+    def _is_below_parallel_limit(self, array: JobArray, array_statuses: Sequence[JobStatus]) -> bool:
+        running = {status.index for status in array_statuses if status.state == "running"}
+        running |= {index for name, index in self._list_live_children() if name == array.name}
+        return array.resources.parallel is None or len(running) < array.resources.parallel
 
-    def _list_free_devices(self, job_statuses: Sequence[SlotStatus]) -> list[int]:
-        records = [read_record(SlotPaths(self._folder, s.stage, s.slot)) for s in job_statuses if s.state == "running"]
+    def _list_free_devices(self, job_statuses: Sequence[JobStatus]) -> list[int]:
+        records = [
+            read_record(JobPaths(self._folder, s.array_name, s.index)) for s in job_statuses if s.state == "running"
+        ]
         busy = {record.device for record in records if record is not None}
         busy |= {device for process, device in self._children.values() if process.poll() is None}
         return [device for device in range(self._num_devices) if device not in busy]
 
-    def _start(self, stage: Stage, slot: int, device: int) -> None:
-        paths = SlotPaths(self._folder, stage.name, slot)
-        submission = find_latest_submission(read_manifest(self._folder), stage.name, slot)
+    def _start(self, array: JobArray, index: int, device: int) -> None:
+        paths = JobPaths(self._folder, array.name, index)
+        submission = find_latest_submission(read_manifest(self._folder), array.name, index)
         assert submission is not None
-        command = [sys.executable, "-u", "-m", "llama_c4.launch.entry", str(self._folder.resolve()), stage.name]
-        if stage.resources.submitit_folder is not None:
-            link_dir = locate_submitit_folder(self._folder, stage.resources)
-            for stream in ("out",) if stage.resources.stderr_to_stdout else ("out", "err"):
+        command = [sys.executable, "-u", "-m", "llama_c4.launch.entry", str(self._folder.resolve()), array.name]
+        if array.resources.submitit_folder is not None:
+            link_dir = locate_submitit_folder(self._folder, array.resources)
+            for stream in ("out",) if array.resources.stderr_to_stdout else ("out", "err"):
                 with suppress(FileExistsError):
-                    (link_dir / f"{submission.name}_{slot}_log.{stream}").symlink_to(paths.log.resolve())
+                    (link_dir / f"{submission.name}_{index}_log.{stream}").symlink_to(paths.log.resolve())
         with paths.log.open("ab") as log_file:
             process = subprocess.Popen(
-                [*command, str(slot), "--device", str(device)],
+                [*command, str(index), "--device", str(device)],
                 stdin=subprocess.DEVNULL,
                 stdout=log_file,
                 stderr=log_file,
                 cwd=submission.cwd,
-                env=self._build_environment(stage, device),
+                env=self._build_environment(array, device),
                 start_new_session=True,
             )
-        self._children[stage.name, slot] = process, device
+        self._children[array.name, index] = process, device
 
-    def _build_environment(self, stage: Stage, device: int) -> dict[str, str]:
+    def _build_environment(self, array: JobArray, device: int) -> dict[str, str]:
         temporary_caches = find_temporary_cache_variables(os.environ)
         environment = {k: v for k, v in os.environ.items() if k not in temporary_caches} | build_job_environment(
-            stage.resources
+            array.resources
         )
         if self._gpu_groups:
             environment |= build_gpu_environment(self._gpu_groups[device % len(self._gpu_groups)])
-        job_cores = (stage.resources.cpus or 0) * stage.resources.num_tasks  # the ranks divide them
+        job_cores = (array.resources.cpus or 0) * array.resources.num_tasks  # the ranks divide them
         limit_threads(job_cores or max(1, count_usable_cores() // self._num_devices), environment)
         return environment
 
 
-def _can_progress(stages: Sequence[Stage], job_statuses: Sequence[SlotStatus]) -> bool:
+def _can_progress(arrays: Sequence[JobArray], job_statuses: Sequence[JobStatus]) -> bool:
     """Check whether any pending job is ready to start, or to be cancelled because of a failed dependency."""
-    pending_stages = {s.stage for s in job_statuses if s.state == "pending"}
+    pending_arrays = {s.array_name for s in job_statuses if s.state == "pending"}
     return any(
-        stage.name in pending_stages and (is_ready(stage, job_statuses) or find_blocker(stage, job_statuses))
-        for stage in stages
+        array.name in pending_arrays and (is_ready(array, job_statuses) or find_blocker(array, job_statuses))
+        for array in arrays
     )
 
 
@@ -260,23 +262,23 @@ def _try_driver_lock(folder: Path) -> FolderLock | None:
         return None
 
 
-def _is_alive(paths: SlotPaths) -> bool:
+def _is_alive(paths: JobPaths) -> bool:
     return bool(is_locked(paths.lock))
 
 
-def _read_local_pid(folder: Path, status: SlotStatus) -> int | None:
+def _read_local_pid(folder: Path, status: JobStatus) -> int | None:
     """Return the pid of a running job, or None if the job has not recorded it yet.
 
     Raises:
         ConfigError: The job runs on another host, so its pid may belong to an unrelated process here.
     """
-    record = read_record(SlotPaths(folder, status.stage, status.slot))
+    record = read_record(JobPaths(folder, status.array_name, status.index))
     if record is None or record.state != "running":  # the pid of an earlier attempt may have been reused
         return None
     if record.host != socket.gethostname():
         raise ConfigError(
-            f"{folder}: job {status.stage} {status.slot} is running on host {record.host} (pid {record.pid}), but this "
-            f"is {socket.gethostname()}. Run the same command on {record.host}."
+            f"{folder}: job {status.array_name} {status.index} is running on host {record.host} "
+            f"(pid {record.pid}), but this is {socket.gethostname()}. Run the same command on {record.host}."
         )
     return record.pid
 
@@ -290,7 +292,7 @@ def _send_signal(pid: int | None, signal_number: signal.Signals) -> None:
 def main(argv: Sequence[str]) -> None:
     """Run the jobs of a folder to completion."""
     folder = Path(argv[0])
-    LocalCluster().wait(folder, list_submitted_stages(read_manifest(folder)))
+    LocalCluster().wait(folder, list_submitted_arrays(read_manifest(folder)))
 
 
 if __name__ == "__main__":

@@ -11,16 +11,16 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.launch.job_arrays import TERMINAL_STATES, Cluster, JobArray, JobStatus, load_cluster
 from llama_c4.launch.manifest import (
     count_submitted,
     find_latest_submission,
-    list_submitted_stages,
+    list_submitted_arrays,
     read_manifest,
     record_event,
 )
-from llama_c4.launch.paths import JOB_MANIFEST_FILE, SlotPaths
+from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS
-from llama_c4.launch.stages import TERMINAL_STATES, Cluster, SlotStatus, Stage, load_cluster
 from llama_c4.log import get_logger
 from llama_c4.runtime.outcome import JobOutcome, JobState
 
@@ -28,14 +28,12 @@ logger = get_logger(__name__)
 
 
 def submit_and_wait(
-    folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster, only_if_needed: bool = False
-) -> list[SlotStatus]:
+    folder: Path, arrays: Sequence[JobArray], *, launcher: str, only_if_needed: bool = False
+) -> list[JobStatus]:
     """Submit stages and wait for them.
 
     Args:
         folder: The folder of the jobs' files.
-        on: The launcher's name, for messages.
-        cluster: The launcher.
         only_if_needed: Wait only for jobs that need this process to start them: local and deferred jobs.
     Returns:
         The final status of every job, or an empty list if this process did not wait. With the launcher setting
@@ -43,20 +41,20 @@ def submit_and_wait(
     Raises:
         TrainingError: The scheduler rejected a submission.
     """
-    num_before = count_submitted(folder)
-    cluster.submit(folder, stages)
-    num_new, num_jobs = count_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
+    cluster, num_before = load_cluster(launcher), count_submitted(folder)
+    cluster.submit(folder, arrays)
+    num_new, num_jobs = count_submitted(folder) - num_before, sum(array.num_jobs for array in arrays)
     command = f"llama-c4 jobs {quote_path(folder)}"
-    statuses = cluster.read_statuses(folder, stages)
+    statuses = cluster.read_statuses(folder, arrays)
     num_deferred = sum(status.state == "deferred" for status in statuses)
     remark = "" if num_new + num_deferred == num_jobs else " (the others are pending, running or finished)"
     hint = f"list them with `{command}`, and add --cancel to cancel them"
-    logger.info(f"{num_new} of {format_count(num_jobs, 'job')} submitted to {on}{remark}; {hint}")
-    if not cluster.is_local and (outdated := _list_outdated_settings(folder, stages, statuses)):
+    logger.info(f"{num_new} of {format_count(num_jobs, 'job')} submitted to {launcher}{remark}; {hint}")
+    if not cluster.is_local and (outdated := _list_outdated_settings(folder, arrays, statuses)):
         hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
         logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
     all_ended = all(status.state in TERMINAL_STATES for status in statuses)
-    is_detached = not all_ended and any(stage.resources.detach for stage in stages)
+    is_detached = not all_ended and any(array.resources.detach for array in arrays)
     if num_deferred:
         advice = "run the same command again after" if is_detached else "keep this command running while"
         logger.warning(
@@ -66,27 +64,27 @@ def submit_and_wait(
         cluster.detach(folder)
         return []
     try:
-        cluster.wait(folder, stages, log_prefix=f"{on}: ")
+        cluster.wait(folder, arrays, log_prefix=f"{launcher}: ")
     except KeyboardInterrupt:
         logger.error(f"running jobs continue; run the same command to resume waiting, or `{command} --cancel`")
         raise
-    return cluster.read_statuses(folder, stages)
+    return cluster.read_statuses(folder, arrays)
 
 
-def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Sequence[SlotStatus]) -> list[str]:
+def _list_outdated_settings(folder: Path, arrays: Sequence[JobArray], statuses: Sequence[JobStatus]) -> list[str]:
     """List the settings that pending and running jobs were submitted with, where this command requests other values."""
-    submissions, requested = read_manifest(folder), {stage.name: stage.resources for stage in stages}
+    submissions, requested = read_manifest(folder), {array.name: array.resources for array in arrays}
     outdated: dict[str, None] = {}
     for status in statuses:
-        submission = find_latest_submission(submissions, status.stage, status.slot)
+        submission = find_latest_submission(submissions, status.array_name, status.index)
         if submission is not None and status.state not in TERMINAL_STATES:
-            old, new = submission.resources, requested[status.stage]
+            old, new = submission.resources, requested[status.array_name]
             changed = [key for key in LAUNCH_FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
             outdated |= {old.describe(key): None for key in changed}
     return list(outdated)
 
 
-def reopen_jobs(folder: Path, stage: Stage, cluster: Cluster, is_current: Callable[[int, JobState], bool]) -> None:
+def reopen_jobs(folder: Path, array: JobArray, cluster: Cluster, is_current: Callable[[int, JobState], bool]) -> None:
     """Let the next submission repeat the jobs that are done, but whose work has since been deleted or changed.
 
     Args:
@@ -94,23 +92,23 @@ def reopen_jobs(folder: Path, stage: Stage, cluster: Cluster, is_current: Callab
     """
     if not (submissions := read_manifest(folder)):
         return
-    for status in cluster.read_statuses(folder, [stage]):
-        submission = find_latest_submission(submissions, stage.name, status.slot)
+    for status in cluster.read_statuses(folder, [array]):
+        submission = find_latest_submission(submissions, array.name, status.index)
         if (
             submission is not None
             and status.state in ("succeeded", "diverged")
-            and not is_current(status.slot, status.state)
+            and not is_current(status.index, status.state)
         ):
-            record_event(folder, "reopened", submission, slots=[status.slot])
+            record_event(folder, "reopened", submission, indices=[status.index])
 
 
-def read_outcome(folder: Path, status: SlotStatus) -> JobOutcome:
+def read_outcome(folder: Path, status: JobStatus) -> JobOutcome:
     """Return the outcome of a job that is no longer awaited, with the path of its log."""
-    log = SlotPaths(folder, status.stage, status.slot).log
+    log = JobPaths(folder, status.array_name, status.index).log
     return status.outcome._replace(reason=f"{status.reason}; see {log}") if log.exists() else status.outcome
 
 
-def summarize_states(statuses: Sequence[SlotStatus]) -> str:
+def summarize_states(statuses: Sequence[JobStatus]) -> str:
     """Format the number of jobs in each state, such as `1 failed, 4 running, 1 succeeded`."""
     counts = Counter(status.state for status in statuses)
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()))
@@ -123,7 +121,7 @@ class StatusLogger:
         self._prefix = prefix
         self._last = ""
 
-    def update(self, statuses: Sequence[SlotStatus]) -> None:
+    def update(self, statuses: Sequence[JobStatus]) -> None:
         current = summarize_states(statuses)
         if current != self._last:
             self._last = current
@@ -136,8 +134,8 @@ def show_all(outputs: Path) -> int:
     if not manifests:
         print(f"no job folders in {outputs}")
     for manifest in manifests:
-        cluster, stages = _load_job_folder(manifest.parent)
-        print(f"{manifest.parent}\t{summarize_states(cluster.read_statuses(manifest.parent, stages))}", flush=True)
+        cluster, arrays = _load_job_folder(manifest.parent)
+        print(f"{manifest.parent}\t{summarize_states(cluster.read_statuses(manifest.parent, arrays))}", flush=True)
     return 0
 
 
@@ -145,15 +143,15 @@ def show_jobs(folder: Path) -> int:
     """Print one line per job and a summary. If `folder` only contains job folders, summarize each of them instead."""
     if not (folder / JOB_MANIFEST_FILE).exists() and _find_manifests(folder):
         return show_all(folder)
-    cluster, stages = _load_job_folder(folder)
-    statuses = cluster.read_statuses(folder, stages)
+    cluster, arrays = _load_job_folder(folder)
+    statuses = cluster.read_statuses(folder, arrays)
     for status in statuses:
-        log_path = SlotPaths(folder, status.stage, status.slot).log
+        log_path = JobPaths(folder, status.array_name, status.index).log
         columns = [
-            f"{status.stage} {status.slot}",  # the job array and the job's index in it
+            f"{status.array_name} {status.index}",  # the job array and the job's index in it
             status.job or "-",
             status.state,
-            format_count(status.starts, "attempt"),
+            format_count(status.attempts, "attempt"),
         ]
         print("\t".join([*columns, str(log_path), status.reason.partition("\n")[0]]))
     print(summarize_states(statuses))
@@ -162,9 +160,9 @@ def show_jobs(folder: Path) -> int:
 
 def cancel_jobs(folder: Path) -> int:
     """Cancel all pending and running jobs."""
-    cluster, stages = _load_job_folder(folder)
-    cluster.cancel(folder, stages)
-    statuses = cluster.read_statuses(folder, stages)
+    cluster, arrays = _load_job_folder(folder)
+    cluster.cancel(folder, arrays)
+    statuses = cluster.read_statuses(folder, arrays)
     is_busy = any(status.state == "running" for status in statuses)
     print(f"{summarize_states(statuses)}{'; running jobs were asked to save a checkpoint and exit' if is_busy else ''}")
     return 0
@@ -181,11 +179,11 @@ def _find_manifests(directory: Path) -> list[Path]:
     return sorted(manifests.values(), key=lambda path: path.stat().st_mtime)
 
 
-def _load_job_folder(folder: Path) -> tuple[Cluster, list[Stage]]:
+def _load_job_folder(folder: Path) -> tuple[Cluster, list[JobArray]]:
     submissions = read_manifest(folder)
     if not submissions:
         raise CheckpointError(
             f"{folder} has no jobs ({JOB_MANIFEST_FILE} is missing or empty). "
             f"List job folders with `llama-c4 jobs [DIR]`."
         )
-    return load_cluster(submissions[-1].cluster), list_submitted_stages(submissions)
+    return load_cluster(submissions[-1].launcher), list_submitted_arrays(submissions)

@@ -15,23 +15,25 @@ from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.outcome import JobState
 
 JOB_MANIFEST_FILE = "manifest.jsonl"
+_ATTEMPTS_KEY = "starts"
+"""The stored name of `JobRecord.attempts`."""
 
 
 @dataclass(frozen=True)
-class SlotPaths:
+class JobPaths:
     """The paths of one job's files. `stage` names its job array, and `slot` is its index in that array."""
 
     folder: Path
-    stage: str
-    slot: int
+    array_name: str
+    index: int
 
     @property
     def plan(self) -> Path:
-        return self.folder / "stages" / self.stage / "plan.json"
+        return self.folder / "stages" / self.array_name / "plan.json"
 
     @property
     def record(self) -> Path:
-        return self.folder / "stages" / self.stage / "slots" / f"{self.slot:03d}.json"
+        return self.folder / "stages" / self.array_name / "slots" / f"{self.index:03d}.json"
 
     @property
     def lock(self) -> Path:
@@ -39,17 +41,17 @@ class SlotPaths:
 
     @property
     def log(self) -> Path:
-        return self.folder / "stages" / self.stage / "logs" / f"{self.slot:03d}.log"
+        return self.folder / "stages" / self.array_name / "logs" / f"{self.index:03d}.log"
 
 
 @dataclass(frozen=True, kw_only=True)
-class SlotRecord:
+class JobRecord:
     """The status that a job last recorded.
 
     Attributes:
         state: `running` during an attempt (a start or restart of the job), then the attempt's outcome.
         submission: Name of the submission that started the job. A later submission supersedes this record.
-        starts: Number of attempts, across all submissions.
+        attempts: Number of attempts, across all submissions.
         job: The scheduler's job id.
         device: Index of the device (or group of GPUs) that the local launcher assigned.
         host: Host of the latest attempt.
@@ -59,7 +61,7 @@ class SlotRecord:
 
     state: JobState
     submission: str
-    starts: int
+    attempts: int
     reason: str = ""
     job: str | None = None
     device: int | None = None
@@ -99,9 +101,9 @@ def make_submitit_folder(folder: Path, resources: LaunchConfig) -> None:
         ) from error
 
 
-def make_folders(folder: Path, stage: str) -> None:
+def make_folders(folder: Path, array_name: str) -> None:
     """Create all folders that a stage's jobs write to. Raises CheckpointError on failure."""
-    paths = SlotPaths(folder, stage, 0)
+    paths = JobPaths(folder, array_name, 0)
     for path in (jobs_folder(folder), paths.record.parent, paths.log.parent):
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -110,7 +112,7 @@ def make_folders(folder: Path, stage: str) -> None:
             raise CheckpointError(f"{path}: cannot create the folder ({error.strerror}). {hint}") from error
 
 
-def read_record(paths: SlotPaths) -> SlotRecord | None:
+def read_record(paths: JobPaths) -> JobRecord | None:
     """Read a job's record, or return None if the job never started.
 
     Raises:
@@ -118,21 +120,22 @@ def read_record(paths: SlotPaths) -> SlotRecord | None:
     """
     if not paths.record.exists():
         return None
-    fields = read_json(paths.record)
     try:
-        return SlotRecord(**fields)
-    except TypeError as error:
+        fields = {**read_json(paths.record)}
+        return JobRecord(attempts=fields.pop(_ATTEMPTS_KEY), **fields)
+    except (TypeError, KeyError) as error:
         raise CheckpointError(
             f"{paths.record} is not a valid job record ({error}). Delete it to rerun the job."
         ) from error
 
 
-def write_record(paths: SlotPaths, record: SlotRecord) -> None:
+def write_record(paths: JobPaths, record: JobRecord) -> None:
     """Write a job's record atomically."""
-    write_json(paths.record, dataclasses.asdict(record))
+    fields = dataclasses.asdict(record).items()
+    write_json(paths.record, {_ATTEMPTS_KEY if key == "attempts" else key: value for key, value in fields})
 
 
-def count_planned_slots(paths: SlotPaths) -> int | None:
+def count_planned_jobs(paths: JobPaths) -> int | None:
     """Return the number of jobs that the stage's plan.json has work for, or None if that file does not exist yet."""
     if not paths.plan.exists():
         return None

@@ -2,7 +2,7 @@
 
 A unit is a function call with JSON arguments, so the function needs no knowledge of jobs. Units are grouped into stages
 (job arrays), which run in sequence, and the output of the last stage's units is printed. In addition to the files in
-`llama_c4.launch.stages`:
+`llama_c4.launch.job_arrays`:
 
     FOLDER/stages/NAME/plan.json         the units of every job
     FOLDER/stages/NAME/results/0007.txt  the output of unit 7; its presence marks the unit as done
@@ -22,11 +22,11 @@ from typing import Any
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
 from llama_c4.launch.job import import_function
+from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
-from llama_c4.launch.paths import SlotPaths, make_folders
+from llama_c4.launch.paths import JobPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
-from llama_c4.launch.stages import Stage, load_cluster
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.code_version import compute_source_sha256
@@ -65,7 +65,7 @@ class WorkUnit:
 
 
 def run_work(
-    work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, on: str, launch: LaunchConfig, outputs: Path
+    work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, launcher: str, resources: LaunchConfig, outputs: Path
 ) -> int:
     """Distribute units over jobs and, unless `launch.detach` is set, wait for them and print the results.
 
@@ -75,8 +75,6 @@ def run_work(
     Args:
         work: Stage → its units. A stage starts when the previous stage has ended, successfully or not.
         num_jobs: Maximum number of jobs in the first stage. Each later stage is a single job.
-        on: The launcher's name.
-        launch: The jobs' resources and launcher settings.
         outputs: The directory in which the job folder is created.
     Returns:
         0, 1 if a unit failed, or 75 if a job was stopped.
@@ -84,43 +82,45 @@ def run_work(
         ConfigError: The launcher's checks found that the jobs would be rejected.
         TrainingError: The scheduler rejected the jobs.
     """
-    cluster, stage_names = load_cluster(on), list(work)
+    cluster, array_names = load_cluster(launcher), list(work)
     plans = {
-        name: _distribute_units([u.serialized for u in work[name]], num_jobs if name == stage_names[0] else 1)
-        for name in stage_names
+        name: _distribute_units([u.serialized for u in work[name]], num_jobs if name == array_names[0] else 1)
+        for name in array_names
     }
-    stages = [
-        Stage(
-            name=name, num_slots=len(plans[name]), call=WORK_CALL, after=tuple(stage_names[:i][-1:]), resources=launch
+    arrays = [
+        JobArray(
+            name=name, num_jobs=len(plans[name]), call=WORK_CALL, after=tuple(array_names[:i][-1:]), resources=resources
         )
-        for i, name in enumerate(stage_names)
+        for i, name in enumerate(array_names)
     ]
     check_single_submitter("the same jobs")
-    check_single_task(launch, "analysis and evaluation jobs")
-    if errors := cluster.check_stages(stages):
+    check_single_task(resources, "analysis and evaluation jobs")
+    if errors := cluster.check_arrays(arrays):
         raise ConfigError(*errors)
     digest = hashlib.sha256(json.dumps([plans, compute_source_sha256()]).encode()).hexdigest()
-    folder = outputs / "jobs" / f"{stage_names[0]}-{on}-{digest[:8]}"
+    folder = outputs / "jobs" / f"{array_names[0]}-{launcher}-{digest[:8]}"
     for name, plan in plans.items():
         make_folders(folder, name)
         make_folder(_locate_result(folder, name, 0).parent)
-        write_json(SlotPaths(folder, name, 0).plan, {"runs": plan})
+        write_json(JobPaths(folder, name, 0).plan, {"runs": plan})
     units_text, jobs_text = (
-        format_count(len(work[stage_names[0]]), "work unit"),
-        format_count(len(plans[stage_names[0]]), "job"),
+        format_count(len(work[array_names[0]]), "work unit"),
+        format_count(len(plans[array_names[0]]), "job"),
     )
-    logger.info(f"{stage_names[0]}: {units_text} in {jobs_text}")
+    logger.info(f"{array_names[0]}: {units_text} in {jobs_text}")
 
-    def has_output(name: str, slot: int, state: JobState) -> bool:
-        return all(_locate_result(folder, name, unit["number"]).exists() for unit in plans[name][slot])
+    def has_output(name: str, index: int, state: JobState) -> bool:
+        return all(_locate_result(folder, name, unit["number"]).exists() for unit in plans[name][index])
 
-    for stage in stages:
-        reopen_jobs(folder, stage, cluster, partial(has_output, stage.name))
-    statuses = submit_and_wait(folder, stages, on=on, cluster=cluster)
+    for array in arrays:
+        reopen_jobs(folder, array, cluster, partial(has_output, array.name))
+    statuses = submit_and_wait(folder, arrays, launcher=launcher)
     if statuses:
-        paths = [_locate_result(folder, stage_names[-1], number) for number in range(len(work[stage_names[-1]]))]
+        paths = [_locate_result(folder, array_names[-1], number) for number in range(len(work[array_names[-1]]))]
         print(*(path.read_text() for path in paths if path.exists()), sep="\n", flush=True)
-    return report_outcomes([(f"{status.stage} {status.slot}", read_outcome(folder, status)) for status in statuses])
+    return report_outcomes(
+        [(f"{status.array_name} {status.index}", read_outcome(folder, status)) for status in statuses]
+    )
 
 
 def do_units(folder: Path, stage: str, slot: int) -> int:
@@ -139,7 +139,7 @@ def do_units(folder: Path, stage: str, slot: int) -> int:
             write_text(path, function(**unit["arguments"]))
 
     errors = []
-    for unit in read_json(SlotPaths(folder, stage, slot).plan)["runs"][slot]:
+    for unit in read_json(JobPaths(folder, stage, slot).plan)["runs"][slot]:
         if (path := _locate_result(folder, stage, unit["number"])).exists():
             continue
         logger.info(unit["label"])
@@ -160,5 +160,5 @@ def _distribute_units(units: Sequence[Mapping[str, Any]], num_jobs: int) -> list
     return [numbered[first:end] for first, end in pairwise(bounds)]
 
 
-def _locate_result(folder: Path, stage: str, number: int) -> Path:
-    return folder / "stages" / stage / "results" / f"{number:04d}.txt"
+def _locate_result(folder: Path, array_name: str, number: int) -> Path:
+    return folder / "stages" / array_name / "results" / f"{number:04d}.txt"

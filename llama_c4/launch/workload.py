@@ -17,8 +17,8 @@ from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_job_errors
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.settings.world_size import set_world_size
-from llama_c4.launch.stages import Stage, load_cluster
 from llama_c4.launch.sweeps.cost_forecast import (
     BenchmarkLookup,
     Forecast,
@@ -57,8 +57,8 @@ class Workload:
         runs: Stage → all candidate runs.
         outputs: The directory whose finished runs provide throughputs for the forecast.
         max_runs: Stage → maximum number of runs, if only some of its candidates are trained.
-        cluster: The launcher that would queue the jobs; None if this process would train them.
-        stages: The stages that the launcher would receive.
+        launcher: The launcher that would queue the jobs; None if this process would train them.
+        arrays: The job arrays that the launcher would receive.
         trunks: The WSD trunks that the runs of a sweep or a single run would share.
         in_sweep: False for a single run; see `inspect_run`.
         restart_hint: Set if an edit of the code must not restart a run; see `list_refusals`.
@@ -67,8 +67,8 @@ class Workload:
     runs: Mapping[str, Sequence[ForecastRun]]
     outputs: Path
     max_runs: Mapping[str, int] = field(default_factory=dict)
-    cluster: str | None = None
-    stages: Sequence[Stage] = ()
+    launcher: str | None = None
+    arrays: Sequence[JobArray] = ()
     trunks: TrunkPlan | None = None
     in_sweep: bool = True
     restart_hint: str | None = None
@@ -76,12 +76,12 @@ class Workload:
     @property
     def is_local(self) -> bool:
         """True if the runs would train on this machine."""
-        return self.cluster is None or load_cluster(self.cluster).is_local
+        return self.launcher is None or load_cluster(self.launcher).is_local
 
     @cached_property
     def states(self) -> dict[str, list[RunState]]:
         """Stage → the state of each run on first use. Its config has the number of ranks that the job provides."""
-        num_tasks = {stage.name: stage.resources.num_tasks for stage in self.stages if stage.resources.num_tasks > 1}
+        num_tasks = {array.name: array.resources.num_tasks for array in self.arrays if array.resources.num_tasks > 1}
         return {
             stage: [
                 inspect_run(
@@ -119,7 +119,7 @@ class Workload:
         user_rates = parse_rates(rates)
         if unknown := sorted(set(user_rates) - {"", *self.runs}):
             raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(self.runs)}.")
-        gpus = self.stages[0].resources.num_gpus if self.stages else None
+        gpus = self.arrays[0].resources.num_gpus if self.arrays else None
         forecast = partial(
             forecast_stage,
             history=read_throughputs(self.outputs) if history is None else history,
@@ -142,8 +142,8 @@ class Workload:
         """
         states = [state for stage_states in self.states.values() for state in stage_states]
         run_inputs, errors = check_runs([run for runs in self.runs.values() for run in runs], states)
-        if self.cluster is not None:
-            errors += load_cluster(self.cluster).check_stages(self.stages)
+        if self.launcher is not None:
+            errors += load_cluster(self.launcher).check_arrays(self.arrays)
         if read_rank_info().rank > 0:  # it need not see the run folders
             return run_inputs, errors
         configs = [config for stage_configs in self.pending.values() for config in stage_configs]
@@ -179,7 +179,7 @@ class Workload:
                 key = state.folder if state.folder.exists() else (inputs is None, _describe_structure(state.config))
                 if key not in by_structure:
                     by_structure[key] = dry_run_startup(
-                        state, inputs, is_local=self.is_local, is_queued=bool(self.cluster)
+                        state, inputs, is_local=self.is_local, is_queued=bool(self.launcher)
                     )
                 labelled_errors += [(f"{stage}: {run.label}", error) for error in by_structure[key]]
         num_runs = sum(map(len, self.pending.values()))

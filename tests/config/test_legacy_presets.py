@@ -137,8 +137,8 @@ def test_a_campaign_keeps_its_frozen_decay(tmp_path):
         parse_definition(t, source=tmp_path) for t in (tree, tree | {"overrides": ["optim=normuon", OLD_DECAY]})
     )
     folder = tmp_path / "c"
-    set_up_campaign(definition, compose_candidates(released, folder), folder, on="debug")
-    set_up_campaign(definition, compose_candidates(definition, folder), folder, on="debug")
+    set_up_campaign(definition, compose_candidates(released, folder), folder, launcher="debug")
+    set_up_campaign(definition, compose_candidates(definition, folder), folder, launcher="debug")
     assert load_config(folder / "stages/only/configs/000.yaml").optim.decay_version == 1
 
 

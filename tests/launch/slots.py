@@ -13,7 +13,7 @@ from typing import Any
 
 from llama_c4.config.errors import DivergedError, TrainingError
 from llama_c4.config.world import read_rank_info
-from llama_c4.launch.paths import SlotPaths, read_record
+from llama_c4.launch.paths import JobPaths, read_record
 from llama_c4.runtime.stop_signals import StopRequest
 
 PREFIX = "tests.launch.slots"
@@ -96,8 +96,8 @@ def thirds(folder: Path, stage: str, slot: int) -> None:
 
 def starts(folder: Path, stage: str, slot: int) -> int:
     """Count a job's attempts, including the current one."""
-    record = read_record(SlotPaths(folder, stage, slot))
-    return 0 if record is None else record.starts
+    record = read_record(JobPaths(folder, stage, slot))
+    return 0 if record is None else record.attempts
 
 
 WAIT_POINTS = {1: 10, 2: 25}
@@ -203,7 +203,7 @@ class AwaitPreemption:
 def submits(folder: Path, stage: str, slot: int) -> None:
     """Submit jobs from inside a job, without waiting for them."""
     from llama_c4.launch.slurm.cluster import SlurmCluster
-    from tests.launch.stages import make_stage
+    from tests.launch.job_arrays import make_array
 
     (folder / "inner").mkdir()
-    SlurmCluster().submit(folder / "inner", [make_stage("inner", 2, "note")])
+    SlurmCluster().submit(folder / "inner", [make_array("inner", 2, "note")])

@@ -17,13 +17,13 @@ import pytest
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.debug import DebugCluster
+from llama_c4.launch.job_arrays import Cluster
 from llama_c4.launch.local import LocalCluster, _Queue, list_visible_gpus
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import SlotPaths, count_planned_slots, read_record
-from llama_c4.launch.stages import Cluster
+from llama_c4.launch.paths import JobPaths, count_planned_jobs, read_record
 from tests.control_groups import show_groups
+from tests.launch.job_arrays import kinds, make_array, run, states, wait_until
 from tests.launch.slots import GO, HALF, STEPS, rows
-from tests.launch.stages import kinds, make_stage, run, states, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 CLUSTERS = [DebugCluster, LocalCluster]
@@ -43,7 +43,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     path.mkdir()
     yield path
     for lock in path.rglob("slots/*.lock"):
-        paths = SlotPaths(path, lock.parents[1].name, int(lock.stem))
+        paths = JobPaths(path, lock.parents[1].name, int(lock.stem))
         record = read_record(paths)
         if record is not None and record.state == "running" and record.pid not in (None, os.getpid()):
             try:
@@ -55,70 +55,70 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Cluster], folder: Path) -> None:
-    stages = [make_stage("a", 3, "note", slots=2)]
-    assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 3}
-    assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 3}
-    assert [rows(folder, "a", slot) for slot in range(3)] == [["done"]] * 3
+    arrays = [make_array("a", 3, "note", slots=2)]
+    assert run(cluster(), folder, arrays) == {"a": ["succeeded"] * 3}
+    assert run(cluster(), folder, arrays) == {"a": ["succeeded"] * 3}
+    assert [rows(folder, "a", index) for index in range(3)] == [["done"]] * 3
     assert len(read_manifest(folder)) == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Cluster], folder: Path) -> None:
-    stages = [
-        make_stage("runs", 2, "one_fails", slots=2),
-        make_stage("selects", 1, "note", after=("runs",)),
-        make_stage("needs", 2, "note", after=("runs",), condition="succeeded"),
-        make_stage("last", 1, "note", after=("needs",), condition="succeeded"),
+    arrays = [
+        make_array("runs", 2, "one_fails", slots=2),
+        make_array("selects", 1, "note", after=("runs",)),
+        make_array("needs", 2, "note", after=("runs",), condition="succeeded"),
+        make_array("last", 1, "note", after=("needs",), condition="succeeded"),
     ]
-    first = run(cluster(), folder, stages)
+    first = run(cluster(), folder, arrays)
     assert first == {
         "runs": ["succeeded", "failed"],
         "selects": ["succeeded"],
         "needs": ["cancelled"] * 2,
         "last": ["cancelled"],
     }
-    reasons = {s.stage: s.reason for s in cluster().read_statuses(folder, stages)}
+    reasons = {s.array_name: s.reason for s in cluster().read_statuses(folder, arrays)}
     assert reasons["runs"] == "the disk is full" and re.match("runs .*job 1 failed", reasons["needs"])
-    again = run(cluster(), folder, stages)  # reruns only the failed job and its dependents
+    again = run(cluster(), folder, arrays)  # reruns only the failed job and its dependents
     assert kinds(again) == {"succeeded"}
     assert len(rows(folder, "runs", 0)) == 1 and len(rows(folder, "selects", 0)) == 1
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_diverged_job_is_not_rerun(cluster: type[Cluster], folder: Path) -> None:
-    stages = [make_stage("a", 2, "one_diverges", slots=2)]
-    assert run(cluster(), folder, stages) == run(cluster(), folder, stages) == {"a": ["succeeded", "diverged"]}
+    arrays = [make_array("a", 2, "one_diverges", slots=2)]
+    assert run(cluster(), folder, arrays) == run(cluster(), folder, arrays) == {"a": ["succeeded", "diverged"]}
     assert len(rows(folder, "a", 1)) == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_slots_beyond_the_plan_are_skipped(cluster: type[Cluster], folder: Path) -> None:
-    plan = SlotPaths(folder, "a", 0).plan
+    plan = JobPaths(folder, "a", 0).plan
     plan.parent.mkdir(parents=True)
     plan.write_text(json.dumps({"runs": [{}]}))
-    assert count_planned_slots(SlotPaths(folder, "a", 0)) == 1
-    assert run(cluster(), folder, [make_stage("a", 2, "note")]) == {"a": ["succeeded", "skipped"]}
+    assert count_planned_jobs(JobPaths(folder, "a", 0)) == 1
+    assert run(cluster(), folder, [make_array("a", 2, "note")]) == {"a": ["succeeded", "skipped"]}
     assert rows(folder, "a", 1) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], folder: Path) -> None:
-    stages = [make_stage("a", 2, "note")]
-    cluster().submit(folder, stages)
-    cluster().cancel(folder, stages)
-    cluster().wait(folder, stages)
-    assert states(cluster(), folder, stages) == {"a": ["cancelled"] * 2} and rows(folder, "a", 0) == []
-    assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 2}
+    arrays = [make_array("a", 2, "note")]
+    cluster().submit(folder, arrays)
+    cluster().cancel(folder, arrays)
+    cluster().wait(folder, arrays)
+    assert states(cluster(), folder, arrays) == {"a": ["cancelled"] * 2} and rows(folder, "a", 0) == []
+    assert run(cluster(), folder, arrays) == {"a": ["succeeded"] * 2}
 
 
 @pytest.mark.slow
 def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    stages, cluster = [make_stage("a", 1, "note")], LocalCluster()
-    run(cluster, folder, stages)
-    lock = SlotPaths(folder, "a", 0).lock
+    arrays, cluster = [make_array("a", 1, "note")], LocalCluster()
+    run(cluster, folder, arrays)
+    lock = JobPaths(folder, "a", 0).lock
     with lock.open("wb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         lock.chmod(0o444)
@@ -131,7 +131,7 @@ def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pyt
             except OSError:
                 pytest.skip("needs another user, but this container has only root")
         try:
-            assert states(cluster, Path(), stages) == {"a": ["running"]}
+            assert states(cluster, Path(), arrays) == {"a": ["running"]}
         finally:
             os.seteuid(uid)
 
@@ -140,11 +140,11 @@ def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pyt
 def test_a_code_change_after_submission_is_logged_or_rejected(
     choice: str, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stages, cluster = [make_stage("a", 1, "note", code_change=choice)], DebugCluster()
-    cluster.submit(folder, stages)
+    arrays, cluster = [make_array("a", 1, "note", code_change=choice)], DebugCluster()
+    cluster.submit(folder, arrays)
     monkeypatch.setattr("llama_c4.launch.job.compute_source_sha256", lambda: "0" * 64)
-    cluster.wait(folder, stages)
-    (status,) = cluster.read_statuses(folder, stages)
+    cluster.wait(folder, arrays)
+    (status,) = cluster.read_statuses(folder, arrays)
     assert status.state == ("succeeded" if choice == "tell" else "failed")
     captured = capsys.readouterr()
     assert "code has changed" in (captured.out if choice == "tell" else captured.err)
@@ -153,19 +153,19 @@ def test_a_code_change_after_submission_is_logged_or_rejected(
 @pytest.mark.slow
 def test_concurrent_jobs_are_limited_to_one_per_gpu(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,7")
-    stages = [make_stage("a", 4, "overlaps"), make_stage("b", 2, "environment")]
-    assert kinds(run(LocalCluster(), folder, stages)) == {"succeeded"}
-    spans = [[float(row) for row in rows(folder, "a", slot)] for slot in range(4)]
+    arrays = [make_array("a", 4, "overlaps"), make_array("b", 2, "environment")]
+    assert kinds(run(LocalCluster(), folder, arrays)) == {"succeeded"}
+    spans = [[float(row) for row in rows(folder, "a", index)] for index in range(4)]
     assert max(sum(begin <= moment < end for begin, end in spans) for moment, _ in spans) == 2
-    environments = [json.loads(rows(folder, "b", slot)[0]) for slot in range(2)]
+    environments = [json.loads(rows(folder, "b", index)[0]) for index in range(2)]
     assert {environment["CUDA_VISIBLE_DEVICES"] for environment in environments} == {"5", "7"}
 
 
 def test_multi_gpu_jobs_get_disjoint_groups_of_gpus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4")
-    queue = _Queue(folder, [make_stage("a", 4, "note", gpus=2, environment={"any": {"X": 1}})])
+    queue = _Queue(folder, [make_array("a", 4, "note", gpus=2, environment={"any": {"X": 1}})])
     devices = [
-        queue._build_environment(make_stage("a", 4, "note", gpus=2), index)["CUDA_VISIBLE_DEVICES"] for index in (0, 1)
+        queue._build_environment(make_array("a", 4, "note", gpus=2), index)["CUDA_VISIBLE_DEVICES"] for index in (0, 1)
     ]
     assert devices == ["0,1", "2,3"]
 
@@ -176,8 +176,8 @@ def test_jobs_share_the_cpu_quota_of_the_container(
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "400000 100000"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    stage = make_stage("a", 4, "note", slots=2)
-    assert _Queue(folder, [stage])._build_environment(stage, 0)["OMP_NUM_THREADS"] == "2"
+    array = make_array("a", 4, "note", slots=2)
+    assert _Queue(folder, [array])._build_environment(array, 0)["OMP_NUM_THREADS"] == "2"
 
 
 @pytest.mark.parametrize(
@@ -194,8 +194,8 @@ DRIVE = """
 import sys
 from pathlib import Path
 from llama_c4.launch.local import LocalCluster, _Queue
-from tests.launch.stages import make_stage
-stages = [make_stage("a", 3, "steps", slots=2)]
+from tests.launch.job_arrays import make_array
+stages = [make_array("a", 3, "steps", slots=2)]
 LocalCluster().submit(Path(sys.argv[1]), stages)
 LocalCluster().wait(Path(sys.argv[1]), stages)
 """
@@ -207,14 +207,14 @@ def test_jobs_survive_their_driver_and_the_next_command_resumes(folder: Path) ->
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
     driver.kill()
     driver.wait()
-    stages = [make_stage("a", 3, "steps", slots=2)]
-    assert states(LocalCluster(), folder, stages) == {"a": ["running", "running", "pending"]}
+    arrays = [make_array("a", 3, "steps", slots=2)]
+    assert states(LocalCluster(), folder, arrays) == {"a": ["running", "running", "pending"]}
     second = subprocess.Popen([sys.executable, "-c", DRIVE, str(folder)], cwd=ROOT)  # two drivers at a time
     (folder / GO).touch()
-    assert run(LocalCluster(), folder, stages) == {"a": ["succeeded"] * 3}
+    assert run(LocalCluster(), folder, arrays) == {"a": ["succeeded"] * 3}
     assert second.wait(240) == 0
-    assert [rows(folder, "a", slot) for slot in range(3)] == [[str(i) for i in range(STEPS)]] * 3
-    assert [s.starts for s in LocalCluster().read_statuses(folder, stages)] == [1] * 3
+    assert [rows(folder, "a", index) for index in range(3)] == [[str(i) for i in range(STEPS)]] * 3
+    assert [s.attempts for s in LocalCluster().read_statuses(folder, arrays)] == [1] * 3
 
 
 @pytest.mark.slow
@@ -223,73 +223,73 @@ def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, m
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
     driver.kill()
     driver.wait()
-    stages, start_ready_jobs = [make_stage("a", 3, "steps", slots=2)], _Queue.start_ready_jobs
+    arrays, start_ready_jobs = [make_array("a", 3, "steps", slots=2)], _Queue.start_ready_jobs
 
     def start_then_finish_both(queue: _Queue) -> None:
         start_ready_jobs(queue)
         (folder / GO).touch()
-        wait_until(lambda: states(LocalCluster(), folder, stages)["a"][:2] == ["succeeded"] * 2)
+        wait_until(lambda: states(LocalCluster(), folder, arrays)["a"][:2] == ["succeeded"] * 2)
 
     monkeypatch.setattr(_Queue, "start_ready_jobs", start_then_finish_both)
-    assert run(LocalCluster(), folder, stages) == {"a": ["succeeded"] * 3}
+    assert run(LocalCluster(), folder, arrays) == {"a": ["succeeded"] * 3}
 
 
 @pytest.mark.slow
 def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(folder: Path) -> None:
-    stages = [make_stage("killed", 1, "hangs", slots=2), make_stage("stopped", 1, "steps")]
-    stages.append(make_stage("last", 1, "note", after=("stopped",)))
+    arrays = [make_array("killed", 1, "hangs", slots=2), make_array("stopped", 1, "steps")]
+    arrays.append(make_array("last", 1, "note", after=("stopped",)))
     driver = LocalCluster()
-    driver.submit(folder, stages)
+    driver.submit(folder, arrays)
     driver.detach(folder)
     wait_until(lambda: rows(folder, "killed", 0) and len(rows(folder, "stopped", 0)) == HALF)
-    pids = {s.stage: int(s.job or 0) for s in driver.read_statuses(folder, stages) if s.job}
+    pids = {s.array_name: int(s.job or 0) for s in driver.read_statuses(folder, arrays) if s.job}
     os.kill(pids["killed"], signal.SIGKILL)
     os.kill(pids["stopped"], signal.SIGTERM)
-    driver.wait(folder, stages)
-    assert states(driver, folder, stages) == {"killed": ["failed"], "stopped": ["stopped"], "last": ["pending"]}
-    again = stages[1:]
+    driver.wait(folder, arrays)
+    assert states(driver, folder, arrays) == {"killed": ["failed"], "stopped": ["stopped"], "last": ["pending"]}
+    again = arrays[1:]
     assert run(driver, folder, again) == {"stopped": ["succeeded"], "last": ["succeeded"]}
     assert rows(folder, "stopped", 0) == [str(i) for i in range(STEPS)]
 
 
 @pytest.mark.slow
 def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(folder: Path) -> None:
-    stages, cluster = [make_stage("a", 1, "steps")], LocalCluster()
-    cluster.submit(folder, stages)
-    queue = _Queue(folder, stages)
+    arrays, cluster = [make_array("a", 1, "steps")], LocalCluster()
+    cluster.submit(folder, arrays)
+    queue = _Queue(folder, arrays)
     queue.start_ready_jobs()
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
-    os.kill(int(cluster.read_statuses(folder, stages)[0].job or 0), signal.SIGTERM)
+    os.kill(int(cluster.read_statuses(folder, arrays)[0].job or 0), signal.SIGTERM)
     wait_until(lambda: not queue._list_live_children())
-    cluster.submit(folder, stages)  # as if by another process, before this driver has reaped its child
+    cluster.submit(folder, arrays)  # as if by another process, before this driver has reaped its child
     queue.start_ready_jobs()
-    cluster.wait(folder, stages)
-    assert states(cluster, folder, stages) == {"a": ["succeeded"]}
+    cluster.wait(folder, arrays)
+    assert states(cluster, folder, arrays) == {"a": ["succeeded"]}
 
 
 @pytest.mark.slow
 def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
-    stages, cluster = [make_stage("a", 2, "steps", slots=1)], LocalCluster()
-    cluster.submit(folder, stages)
+    arrays, cluster = [make_array("a", 2, "steps", slots=1)], LocalCluster()
+    cluster.submit(folder, arrays)
     cluster.detach(folder)
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
-    cluster.cancel(folder, stages)
-    cluster.wait(folder, stages)
-    assert states(cluster, folder, stages) == {"a": ["cancelled"] * 2}
+    cluster.cancel(folder, arrays)
+    cluster.wait(folder, arrays)
+    assert states(cluster, folder, arrays) == {"a": ["cancelled"] * 2}
     assert len(rows(folder, "a", 0)) == HALF and rows(folder, "a", 1) == []
 
 
 @pytest.mark.slow
 def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Path) -> None:
-    stages, cluster, host = [make_stage("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
-    cluster.submit(folder, stages)
+    arrays, cluster, host = [make_array("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
+    cluster.submit(folder, arrays)
     cluster.detach(folder)
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ConfigError, match=host):
         patch.setattr(socket, "gethostname", lambda: "another-node")
-        cluster.cancel(folder, stages)
-    assert states(cluster, folder, stages) == {"a": ["running", "pending"]}
-    cluster.cancel(folder, stages)
+        cluster.cancel(folder, arrays)
+    assert states(cluster, folder, arrays) == {"a": ["running", "pending"]}
+    cluster.cancel(folder, arrays)
 
 
 def test_a_process_that_fails_at_startup_is_not_restarted(
@@ -299,7 +299,7 @@ def test_a_process_that_fails_at_startup_is_not_restarted(
     python.write_text(f"#!/bin/sh\necho start >> {starts}\nexit 1\n")
     python.chmod(0o755)
     monkeypatch.setattr("llama_c4.launch.local.sys.executable", str(python))
-    stages = [make_stage("a", 1, "note")]
-    assert run(LocalCluster(), folder, stages) == {"a": ["failed"]} and starts.read_text() == "start\n"
-    (status,) = LocalCluster().read_statuses(folder, stages)
+    arrays = [make_array("a", 1, "note")]
+    assert run(LocalCluster(), folder, arrays) == {"a": ["failed"]} and starts.read_text() == "start\n"
+    (status,) = LocalCluster().read_statuses(folder, arrays)
     assert re.search(r"code 1 .*startup", status.reason)

@@ -6,7 +6,7 @@ import pytest
 
 from llama_c4.launch.allocation import CUDA, HIP, ROCR, list_visible_gpus
 from llama_c4.launch.local import _Queue
-from tests.launch.stages import make_stage
+from tests.launch.job_arrays import make_array
 
 LISTING = """GPU 0: NVIDIA A30 (UUID: GPU-aa)
   MIG 2g.12gb     Device  0: (UUID: MIG-a0)
@@ -33,5 +33,5 @@ def test_each_job_gets_a_separate_amd_gpu(
     name: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(name, "2,5")
-    stage = make_stage("a", 2, "note")
-    assert [_Queue(tmp_path, [stage])._build_environment(stage, index)[HIP] for index in (0, 1)] == expected
+    array = make_array("a", 2, "note")
+    assert [_Queue(tmp_path, [array])._build_environment(array, index)[HIP] for index in (0, 1)] == expected

@@ -13,7 +13,7 @@ from llama_c4.launch.monitor import cancel_jobs, show_all, show_jobs
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.work import WorkUnit, run_work
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
-from tests.launch.stages import wait_until
+from tests.launch.job_arrays import wait_until
 from tests.launch.units import calls
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -22,7 +22,7 @@ Run = Callable[..., int]
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """`run("works", "fails_once", …, on="local")` runs one unit per function, named a, b, …, and then a final unit."""
+    """`run("works", "fails_once", …, launcher="local")` runs one unit per function, named a, b, …, then one more."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "state").touch()
 
@@ -32,13 +32,13 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
             label=name, call=f"tests.launch.units:{call}", arguments=arguments, reads=tmp_path / "state", digest=""
         )
 
-    def run(*names: str, on: str = "debug", num_jobs: int = 2, overrides: tuple[str, ...] = ()) -> int:
+    def run(*names: str, launcher: str = "debug", num_jobs: int = 2, overrides: tuple[str, ...] = ()) -> int:
         work = {"measure": [unit(chr(97 + i), call) for i, call in enumerate(names)], "report": [unit("last", "works")]}
         return run_work(
             work,
             num_jobs=num_jobs,
-            on=on,
-            launch=select_launcher([f"hydra/launcher={on}", *overrides]).resources,
+            launcher=launcher,
+            resources=select_launcher([f"hydra/launcher={launcher}", *overrides]).resources,
             outputs=tmp_path,
         )
 
@@ -46,12 +46,12 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("on", ["debug", "local"])
+@pytest.mark.parametrize("launcher", ["debug", "local"])
 def test_units_run_once_and_a_repeated_command_prints_the_results_again(
-    on: str, run: Run, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    launcher: str, run: Run, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for _ in range(2):
-        assert run("works", "works", "works", on=on) == 0
+        assert run("works", "works", "works", launcher=launcher) == 0
         lines = capfd.readouterr().out.splitlines()
         assert "measure: 3 work units in 2 jobs" in lines and lines[-1] == "last is done"
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1] * 4
@@ -76,9 +76,9 @@ def test_only_failed_units_are_reported_and_rerun(run: Run, tmp_path: Path, caps
 
 @pytest.mark.slow
 def test_a_unit_stopped_by_a_signal_is_rerun_by_the_next_command(run: Run, tmp_path: Path) -> None:
-    assert run("works", "is_stopped_once", "works", on="local", num_jobs=1) == EXIT_STOPPED
+    assert run("works", "is_stopped_once", "works", launcher="local", num_jobs=1) == EXIT_STOPPED
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1, 1, 0, 0]
-    assert run("works", "is_stopped_once", "works", on="local", num_jobs=1) == 0
+    assert run("works", "is_stopped_once", "works", launcher="local", num_jobs=1) == 0
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1, 2, 1, 1]
 
 
@@ -86,7 +86,7 @@ def test_a_unit_stopped_by_a_signal_is_rerun_by_the_next_command(run: Run, tmp_p
 def test_detached_jobs_run_to_the_last_stage_and_are_listed(
     run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run("works", "works", on="local", overrides=("launch.detach=true",)) == 0
+    assert run("works", "works", launcher="local", overrides=("launch.detach=true",)) == 0
     wait_until(lambda: calls(tmp_path, "last"))
     (folder,) = (tmp_path / "jobs").iterdir()
     wait_until(lambda: show_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out)

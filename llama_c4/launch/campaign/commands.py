@@ -17,7 +17,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.campaign.candidates import CandidateRun
-from llama_c4.launch.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign
+from llama_c4.launch.campaign.driver import Campaign, open_campaign, set_up_campaign
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, stage_folder
 from llama_c4.launch.campaign.plans import read_candidates, read_plan
 from llama_c4.launch.campaign.race import format_race_forecast
@@ -25,8 +25,8 @@ from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
+from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
-from llama_c4.launch.stages import Cluster, Stage, load_cluster
 from llama_c4.launch.stored_jobs import store_code_digests
 from llama_c4.launch.sweeps.cost_forecast import (
     format_forecast,
@@ -46,7 +46,7 @@ RESTART_HINT = "or start again in another --folder (promotions compare all runs)
 def run_campaign(
     file: Path,
     *,
-    on: str | None,
+    launcher_flag: str | None,
     folder: Path | None,
     rates: Sequence[str],
     dry_run: bool,
@@ -57,7 +57,7 @@ def run_campaign(
 
     Args:
         file: A campaign file, or the name of a built-in campaign.
-        on: The launcher given with `--on`, if any.
+        launcher_flag: The launcher given with `--on`, if any.
         folder: The campaign's folder; None means outputs/campaigns/NAME.
         rates: Throughputs for the cost forecast in tokens per second, as NUMBER or STAGE=NUMBER.
         dry_run: Print the forecast and the jobs without writing or submitting anything.
@@ -69,35 +69,39 @@ def run_campaign(
     Raises:
         ConfigError: The file, a run or a token cache is invalid, or the folder holds another campaign.
     """
-    definition, folder, on, candidates, stages = configure_campaign(
-        file, [text for text in overrides if text != ACCEPT_OVERRIDE], outputs=outputs, folder=folder, on=on
+    definition, folder, launcher, candidates, arrays = configure_campaign(
+        file,
+        [text for text in overrides if text != ACCEPT_OVERRIDE],
+        outputs=outputs,
+        folder=folder,
+        launcher_flag=launcher_flag,
     )
     accept = ACCEPT_OVERRIDE in overrides
-    workload = describe_workload(definition, candidates, stages, on=on, outputs=outputs, accept=accept)
+    workload = describe_workload(definition, candidates, arrays, launcher=launcher, outputs=outputs, accept=accept)
     stage_forecasts = workload.forecast(rates)
     show = print if dry_run else logger.info  # the forecast is the result of a dry run
-    show(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}")
+    show(f"campaign {definition.name} in {folder}, on {launcher}\n{format_forecast(stage_forecasts)}")
     for line in format_race_forecast(
-        definition, stage_forecasts, gpus={stage.name: stage.resources.num_gpus or 0 for stage in stages}
+        definition, stage_forecasts, gpus={array.name: array.resources.num_gpus or 0 for array in arrays}
     ):
         show(line)
     if dry_run:
-        print(_format_dry_run(definition, stages, candidates, folder))
+        print(_format_dry_run(definition, arrays, candidates, folder))
         for line in workload.rehearse():
             print(f"would be rejected: {line}")
         return 0
     workload.require_valid()
     if (folder / DEFINITION_FILE).is_file():
         _prepare_runs(open_campaign(folder), accept=accept)
-    return _submit_and_wait(set_up_campaign(definition, candidates, folder, on=on), load_cluster(on))
+    return _submit_and_wait(set_up_campaign(definition, candidates, folder, launcher=launcher))
 
 
 def describe_workload(
     definition: CampaignDefinition,
     candidates: Mapping[str, Sequence[CandidateRun]],
-    stages: Sequence[Stage],
+    arrays: Sequence[JobArray],
     *,
-    on: str,
+    launcher: str,
     outputs: Path = OUTPUTS_DIR,
     accept: bool = False,
 ) -> Workload:
@@ -110,8 +114,8 @@ def describe_workload(
         },
         max_runs={stage: definition.max_runs(stage) for stage in definition.stages},
         outputs=outputs,
-        cluster=on,
-        stages=stages,
+        launcher=launcher,
+        arrays=arrays,
         restart_hint=RESTART_HINT,
     )
 
@@ -119,8 +123,7 @@ def describe_workload(
 def show_status(folder: Path) -> int:
     """Print the status of every job and run."""
     campaign = open_campaign(folder)
-    # `campaign.on` is the name of the launcher.
-    statuses = load_cluster(campaign.on).read_statuses(folder, build_stages(campaign.definition, on=campaign.on))
+    statuses = load_cluster(campaign.launcher).read_statuses(folder, campaign.arrays)
     print(format_status_table(statuses, read_results(campaign)))
     return 0
 
@@ -138,7 +141,7 @@ def collect(folder: Path) -> int:
 def cancel(folder: Path) -> int:
     """Cancel all pending and running jobs. The runs keep their checkpoints."""
     campaign = open_campaign(folder)
-    load_cluster(campaign.on).cancel(folder, build_stages(campaign.definition, on=campaign.on))
+    load_cluster(campaign.launcher).cancel(folder, campaign.arrays)
     logger.info(f"cancelled; resume with `llama-c4 resume {quote_path(folder)}`")
     return 0
 
@@ -149,20 +152,20 @@ def resume(folder: Path, overrides: Sequence[str] = ()) -> int:
         raise ConfigError(f"{unknown[0]}: resume takes only {ACCEPT_OVERRIDE}. Remove it.")
     campaign = open_campaign(folder)
     _prepare_runs(campaign, accept=bool(overrides))
-    return _submit_and_wait(campaign, load_cluster(campaign.on))
+    return _submit_and_wait(campaign)
 
 
 def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
     """Check the planned runs with their stored configs, apply accepted edits, and reopen the jobs of deleted runs."""
     folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
-    stages, planned, origins = build_stages(campaign.definition, on=campaign.on), dict[str, list[Job]](), set[Path]()
-    for stage in stages:
-        planned[stage.name] = []
-        for run in read_plan(folder, stage.name) or ():
+    arrays, planned, origins = campaign.arrays, dict[str, list[Job]](), set[Path]()
+    for array in arrays:
+        planned[array.name] = []
+        for run in read_plan(folder, array.name) or ():
             config = load_config(folder / run.config, [policy])
             origins.add(run_folder(config).parents[2].resolve())  # CAMPAIGN/runs/STAGE/RUN
             config = apply_settings(config, {"run.output_dir": str((folder / run.run).parent)})
-            planned[stage.name].append(Job(0, tuple(run.overrides), run.label, config))
+            planned[array.name].append(Job(0, tuple(run.overrides), run.label, config))
     workload = Workload(runs=planned, outputs=folder, restart_hint=RESTART_HINT)
     has_work = workload.pending or any(read_plan(folder, name) is None for name in campaign.definition.stages)
     if has_work and (origin := next(iter(origins - {folder.resolve()}), None)):
@@ -172,13 +175,13 @@ def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
         )
     workload.require_valid()
 
-    def is_current(name: str, slot: int, state: JobState) -> bool:
-        return slot >= len(planned[name]) or workload.states[name][slot].ended_as(state)  # a selection has no run
+    def is_current(name: str, index: int, state: JobState) -> bool:
+        return index >= len(planned[name]) or workload.states[name][index].ended_as(state)  # a selection has no run
 
-    for stage in stages:
-        for run_state in workload.states[stage.name]:
+    for array in arrays:
+        for run_state in workload.states[array.name]:
             prepare_folder(run_state)
-        reopen_jobs(folder, stage, load_cluster(campaign.on), partial(is_current, stage.name))
+        reopen_jobs(folder, array, load_cluster(campaign.launcher), partial(is_current, array.name))
     for name in campaign.definition.stages:  # let the jobs train with the current code
         files = [folder / run.config for run in read_candidates(folder, name)]
         # Searching the text is faster than validating every config.
@@ -186,10 +189,10 @@ def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
         store_code_digests(stage_folder(folder, name), custom)
 
 
-def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
+def _submit_and_wait(campaign: Campaign) -> int:
     """Submit the missing jobs and return the exit code. Wait for local and deferred jobs, unless detaching."""
-    folder, stages = campaign.folder, build_stages(campaign.definition, on=campaign.on)
-    statuses = submit_and_wait(folder, stages, on=campaign.on, cluster=cluster, only_if_needed=True)
+    folder, arrays = campaign.folder, campaign.arrays
+    statuses = submit_and_wait(folder, arrays, launcher=campaign.launcher, only_if_needed=True)
     if not statuses:
         logger.info(
             f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
@@ -197,23 +200,25 @@ def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
         return 0
     print(format_rankings(read_results(campaign)))
     logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
-    return report_outcomes([(f"{status.stage} {status.slot}", read_outcome(folder, status)) for status in statuses])
+    return report_outcomes(
+        [(f"{status.array_name} {status.index}", read_outcome(folder, status)) for status in statuses]
+    )
 
 
 def _format_dry_run(
     definition: CampaignDefinition,
-    stages: Sequence[Stage],
+    arrays: Sequence[JobArray],
     candidates: Mapping[str, Sequence[CandidateRun]],
     folder: Path,
 ) -> str:
     """Format the job graph, and the equivalent `llama-c4 train` command of each candidate run."""
     lines = ["", "jobs:"]
-    for stage in stages:
-        dependency = f"after {', '.join(stage.after)} {stage.condition}" if stage.after else "no dependency"
-        lines.append(f"  {stage.name}: {stage.num_slots} x {stage.call}, {dependency}")
+    for array in arrays:
+        dependency = f"after {', '.join(array.after)} {array.condition}" if array.after else "no dependency"
+        lines.append(f"  {array.name}: {array.num_jobs} x {array.call}, {dependency}")
     for name, runs in candidates.items():
-        num_slots = definition.max_runs(name)
-        remark = "" if num_slots == len(runs) else f", chosen by promotion from these {len(runs)} candidates"
-        lines += ["", f"stage {name}: {format_count(num_slots, 'run')}{remark}"]
+        num_jobs = definition.max_runs(name)
+        remark = "" if num_jobs == len(runs) else f", chosen by promotion from these {len(runs)} candidates"
+        lines += ["", f"stage {name}: {format_count(num_jobs, 'run')}{remark}"]
         lines += [f"  {run.label}\n    llama-c4 train {shlex.join(run.overrides)}" for run in runs]
     return "\n".join([*lines, "", f"nothing was written; without --dry-run the campaign is stored in {folder}"])

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from llama_c4.config.compose import load_config
@@ -23,8 +24,9 @@ from llama_c4.launch.campaign.definition import diff_definitions, load_definitio
 from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE, stage_folder
 from llama_c4.launch.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.settings.resources import read_resources
-from llama_c4.launch.stages import TRAIN_CALL, Stage
+from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
@@ -35,16 +37,16 @@ SELECT_CALL = "llama_c4.launch.campaign.select:select_slot"
 
 @dataclass(frozen=True)
 class Campaign:
-    """A campaign whose folder is set up.
-
-    Attributes:
-        definition: The definition as it was submitted.
-        on: The launcher's name.
-    """
+    """A campaign whose folder is set up, with its definition as it was submitted."""
 
     folder: Path
     definition: CampaignDefinition
-    on: str
+    launcher: str
+
+    @cached_property
+    def arrays(self) -> list[JobArray]:
+        """The job graph, with the stored resources."""
+        return read_job_arrays(self.definition, on=self.launcher)
 
 
 def open_campaign(folder: Path) -> Campaign:
@@ -63,7 +65,7 @@ def open_campaign(folder: Path) -> Campaign:
 
 
 def set_up_campaign(
-    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, launcher: str
 ) -> Campaign:
     """Create a campaign's folder, or verify that the existing folder holds the same campaign.
 
@@ -72,7 +74,6 @@ def set_up_campaign(
 
     Args:
         candidates: Stage → every run that it could train.
-        on: The launcher's name.
     Raises:
         ConfigError: The folder holds another campaign. The message lists the differences.
         CheckpointError: The folder cannot be created or used, or another process is setting it up.
@@ -84,56 +85,59 @@ def set_up_campaign(
         raise CheckpointError(f"{folder} cannot be created ({error.strerror}). Choose another --folder.") from error
     with FolderLock(folder):
         if (folder / DEFINITION_FILE).exists():
-            _check_same_campaign(definition, candidates, folder, on=on)
+            _check_same_campaign(definition, candidates, folder, launcher=launcher)
             for stage, runs in candidates.items():  # refresh the Hydra settings and hydra.job.env_copy values
                 store_jobs(stage_folder(folder, stage), describe_candidates(runs))
             if open_campaign(folder).definition != definition:
                 write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
         else:
-            _write_campaign(definition, candidates, folder, on=on)
+            _write_campaign(definition, candidates, folder, launcher=launcher)
     return open_campaign(folder)
 
 
-def build_stages(definition: CampaignDefinition, *, on: str) -> list[Stage]:
-    """Build the job graph for the launcher named `on`: runs, selection, runs, selection, …, runs.
+def read_job_arrays(definition: CampaignDefinition, *, on: str) -> list[JobArray]:
+    """Build the job graph for the launcher `on` from the resources in a definition. Raises ConfigError."""
+    resources = {
+        name: read_resources(on, definition.resources | stage.resources, key=f"stages.{name}.resources")
+        for name, stage in definition.stages.items()
+    }
+    if len(definition.stages) > 1:
+        resources[SELECTION_JOB_PREFIX] = read_resources(on, definition.select_resources, key="select_resources")
+    return build_job_arrays(definition, resources)
 
-    Raises:
-        ConfigError: A resource setting is unknown or has an invalid value.
+
+def build_job_arrays(definition: CampaignDefinition, resources: Mapping[str, LaunchConfig]) -> list[JobArray]:
+    """Build the job graph: runs, selection, runs, selection, …, runs.
+
+    Args:
+        resources: Stage → the resources of its training jobs, and `SELECTION_JOB_PREFIX` → those of the selection jobs.
     """
-    stages: list[Stage] = []
-    for name in definition.stages:
-        resources = {**definition.resources, **definition.stages[name].resources}
-        num_recipes, is_last = definition.max_recipes(name), definition.next_stage(name) is None
-        for round_ in definition.list_rounds(name):
-            stages.append(
-                Stage(
+    arrays: list[JobArray] = []
+    for stage in definition.stages:
+        for round_ in definition.list_rounds(stage):
+            arrays.append(
+                JobArray(
                     name=round_.name,
-                    num_slots=num_recipes * len(round_.seeds),
+                    num_jobs=definition.max_recipes(stage) * len(round_.seeds),
                     call=TRAIN_CALL,
-                    after=(stages[-1].name,) if stages else (),
+                    after=(arrays[-1].name,) if arrays else (),
                     condition="succeeded",
-                    resources=read_resources(on, resources, key=f"stages.{name}.resources"),
+                    resources=resources[stage],
                 )
             )
-            if not is_last:
-                stages.append(
-                    Stage(
-                        name=f"{SELECTION_JOB_PREFIX}{round_.name}",
-                        num_slots=1,
-                        call=SELECT_CALL,
-                        after=(round_.name,),
-                        condition="ended",
-                        resources=read_resources(on, definition.select_resources, key="select_resources"),
-                    )
+            if definition.next_stage(stage) is not None:
+                name, select_resources = f"{SELECTION_JOB_PREFIX}{round_.name}", resources[SELECTION_JOB_PREFIX]
+                arrays.append(
+                    JobArray(name=name, num_jobs=1, call=SELECT_CALL, after=(round_.name,), resources=select_resources)
                 )
-    return stages
+    return arrays
 
 
 # --- the campaign folder ----------------------------------------------------------------------------------------------
 
 
 def _write_campaign(
-    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, launcher: str
 ) -> None:
     """Write all files that jobs read. The definition is written last, and marks the setup as complete."""
     make_folder(folder / "stages")
@@ -142,7 +146,7 @@ def _write_campaign(
         if index == 0:
             seeds = definition.list_rounds(stage)[0].seeds
             write_plan(folder, stage, [run for run in planned if run.seed in seeds])
-    write_json(folder / CLUSTER_FILE, {"on": on})
+    write_json(folder / CLUSTER_FILE, {"on": launcher})
     write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
 
 
@@ -157,7 +161,7 @@ def _check_usable(folder: Path) -> None:
 
 
 def _check_same_campaign(
-    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, launcher: str
 ) -> None:
     """Reject the command if the stored campaign has another definition, other run configs or another launcher."""
     stored = open_campaign(folder)
@@ -170,10 +174,10 @@ def _check_same_campaign(
             f"{folder} holds another campaign. Differences (stored → new):{listing}\n"
             "Give the new campaign another name or --folder, or resume the stored one with `llama-c4 resume`."
         )
-    if stored.on != on:
+    if stored.launcher != launcher:
         raise ConfigError(
-            f"{folder} was submitted to the {stored.on} launcher, but this command selects {on}. Select the same "
-            "launcher or another --folder, so that no run is trained by two jobs."
+            f"{folder} was submitted to the {stored.launcher} launcher, but this command selects {launcher}. "
+            "Select the same launcher or another --folder, so that no run is trained by two jobs."
         )
 
 

@@ -1,4 +1,4 @@
-"""The layout of a campaign folder, in addition to the files in `llama_c4.launch.stages`.
+"""The layout of a campaign folder, in addition to the files in `llama_c4.launch.job_arrays`.
 
 A campaign is a sequence of sweeps (stages), each of which promotes its best hyperparameter configurations to the next.
 A race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.

@@ -60,7 +60,7 @@ def run_preflight(
     args: Sequence[str],
     *,
     multirun: bool,
-    on: str | None,
+    launcher_flag: str | None,
     rates: Sequence[str],
     measure: bool,
     records: Path = BENCHMARKS_FILE,
@@ -70,7 +70,7 @@ def run_preflight(
     Args:
         args: Overrides, and optionally a campaign file.
         multirun: Treat the overrides as a sweep.
-        on: The launcher of a campaign; None means this machine.
+        launcher_flag: The launcher of a campaign; None means this machine.
         rates: Throughputs in tokens per second, as NUMBER or STAGE=NUMBER.
         measure: Benchmark a few updates on this machine to get the throughput.
         records: The file that stores benchmark results.
@@ -88,10 +88,13 @@ def run_preflight(
     multirun = multirun or (not is_campaign and compose_command(args).is_multirun)
     if measure and (multirun or is_campaign):
         raise ConfigError("--measure: applies only to a single run. Remove it, or pass the overrides of one run.")
-    if on is not None and not is_campaign:
-        raise ConfigError(f"--on {on}: applies only to campaigns. Remove it, or use hydra/launcher={on} for a sweep.")
+    if launcher_flag is not None and not is_campaign:
+        raise ConfigError(
+            f"--on {launcher_flag}: applies only to campaigns. "
+            f"Remove it, or use hydra/launcher={launcher_flag} for a sweep."
+        )
     workload = (
-        _plan_campaign(Path(campaign_files[0]), overrides, on)
+        _plan_campaign(Path(campaign_files[0]), overrides, launcher_flag)
         if is_campaign
         else _plan_sweep(args)
         if multirun
@@ -118,9 +121,9 @@ def run_preflight(
         print(f"times are unknown without a throughput; use {next(measure_commands, '--rate NUMBER')}")
     hours_by_stage = {forecast.stage: forecast.hours_per_run for forecast in stage_forecasts}
     time_errors = [
-        f"{stage.name}: {reason}"
-        for stage in workload.stages
-        if (hours := hours_by_stage.get(stage.name)) and (reason := check_time_budget(stage.resources, 3600 * hours))
+        f"{array.name}: {reason}"
+        for array in workload.arrays
+        if (hours := hours_by_stage.get(array.name)) and (reason := check_time_budget(array.resources, 3600 * hours))
     ]
     if errors := [*dict.fromkeys((*workload.rehearse(), *memory_errors, *time_errors))]:
         raise ConfigError(*errors)
@@ -165,9 +168,11 @@ def _names_campaign(path: Path, overrides: Sequence[str]) -> bool:
     return True
 
 
-def _plan_campaign(file: Path, overrides: Sequence[str], on: str | None) -> Workload:
-    campaign = configure_campaign(file, overrides, outputs=OUTPUTS_DIR, on=on, default_launcher="local")
-    return describe_workload(campaign.definition, campaign.candidates, campaign.stages, on=campaign.on)
+def _plan_campaign(file: Path, overrides: Sequence[str], launcher_flag: str | None) -> Workload:
+    campaign = configure_campaign(
+        file, overrides, outputs=OUTPUTS_DIR, launcher_flag=launcher_flag, default_launcher="local"
+    )
+    return describe_workload(campaign.definition, campaign.candidates, campaign.arrays, launcher=campaign.launcher)
 
 
 # --- throughput -------------------------------------------------------------------------------------------------------

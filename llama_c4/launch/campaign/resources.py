@@ -19,11 +19,12 @@ from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition
-from llama_c4.launch.campaign.driver import build_stages
+from llama_c4.launch.campaign.driver import build_job_arrays
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.settings.command_launcher import (
-    check_backend,
     list_custom_groups,
+    require_job_queue,
     split_launcher_overrides,
     warn_about_directories,
 )
@@ -40,7 +41,6 @@ from llama_c4.launch.settings.resources import (
     read_layer,
 )
 from llama_c4.launch.settings.world_size import LAYOUT_FIELDS, assign_ranks, check_single_submitter, check_single_task
-from llama_c4.launch.stages import Stage
 from llama_c4.run.hydra.settings import is_job_setting
 
 TRAINING_ONLY = (
@@ -61,13 +61,13 @@ TRAINING_ONLY = (
 
 
 class ConfiguredCampaign(NamedTuple):
-    """A validated campaign whose definition holds the final resources of all jobs; `on` is the launcher's name."""
+    """A validated campaign whose definition holds the final resources of all jobs."""
 
     definition: CampaignDefinition
     folder: Path
-    on: str
+    launcher: str
     candidates: dict[str, list[CandidateRun]]
-    stages: list[Stage]
+    arrays: list[JobArray]
 
 
 def configure_campaign(
@@ -76,7 +76,7 @@ def configure_campaign(
     *,
     outputs: Path,
     folder: Path | None = None,
-    on: str | None = None,
+    launcher_flag: str | None = None,
     default_launcher: str | None = None,
 ) -> ConfiguredCampaign:
     """Compose all runs of a campaign and determine its launcher and resources, without writing anything.
@@ -87,13 +87,15 @@ def configure_campaign(
             line.
         outputs: The root output directory.
         folder: The campaign's folder; None means `outputs/campaigns/NAME`.
-        on: The launcher given with `--on`, if any.
+        launcher_flag: The launcher given with `--on`, if any.
         default_launcher: Used if neither the command line nor a config file selects a launcher.
     Raises:
         ConfigError: An override, the file or one of its runs is invalid.
     """
     job_settings = [override for override in overrides if is_job_setting(parse_key(override))]
-    overrides, run_overrides = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
+    overrides, run_overrides = split_launcher_overrides(
+        [text for text in overrides if text not in job_settings], launcher_flag
+    )
     definition = add_overrides(find_and_load_definition(file, split_config_dirs(overrides)[0]), run_overrides)
     folder = folder or outputs / "campaigns" / definition.name
     launcher_choice = [override for override in overrides if parse_key(override) == LAUNCHER_GROUP]
@@ -105,22 +107,24 @@ def configure_campaign(
     config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
     if default_launcher and not launcher_choice and config.hydra.runtime.choices[LAUNCHER_GROUP] == "basic":
         launcher_choice = [f"{LAUNCHER_GROUP}={default_launcher}"]
-    launchers = {
+    stage_settings = {
         name: read_launcher(overrides, [[*run.overrides, *launcher_choice, *job_settings] for run in runs])
         for name, runs in candidates.items()
     }
-    backend, *other_backends = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
-    if other_backends:
+    launcher, *others = sorted(
+        {require_job_queue(settings.name, overrides, launcher_flag) for settings in stage_settings.values()}
+    )
+    if others:
         raise ConfigError(
-            f"The stages select the launchers {backend} and {other_backends[0]}. Select one with {LAUNCHER_GROUP}=NAME."
+            f"The stages select the launchers {launcher} and {others[0]}. Select one with {LAUNCHER_GROUP}=NAME."
         )
-    layers = _merge_resources(definition, backend, launchers)
-    resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
+    layers = _merge_resources(definition, launcher, stage_settings)
+    resources = {name: build_resources(launcher, layer, portable=True) for name, layer in layers.items()}
     check_single_submitter("the same campaign")
     check_single_task(resources[SELECTION_JOB_PREFIX], "selection jobs")
     for name, runs in candidates.items():
         try:
-            assigned = assign_ranks(backend, resources[name], runs)
+            assigned = assign_ranks(launcher, resources[name], runs)
         except ConfigError as error:
             raise ConfigError(*(f"stages.{name}: {message}" for message in error.messages)) from error
         for field in LAYOUT_FIELDS:
@@ -128,39 +132,33 @@ def configure_campaign(
                 layers[name][field] = Setting(field, value, value)
         resources[name] = assigned
     definition = _store_resources(definition, layers)
-    # Same values as the stored resources, but these also record how the user wrote each setting, for error messages.
-    stages = [  # `STAGE@N` names a later round of seeds of STAGE, and gets that stage's resources
-        dataclasses.replace(
-            stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECTION_JOB_PREFIX])
-        )
-        for stage in build_stages(definition, on=backend)
-    ]
+    arrays = build_job_arrays(definition, resources)
     warn_about_directories(config, f"the campaign writes to {folder} (see --folder)")
-    return ConfiguredCampaign(definition, folder, backend, candidates, stages)
+    return ConfiguredCampaign(definition, folder, launcher, candidates, arrays)
 
 
 def _merge_resources(
-    definition: CampaignDefinition, backend: str, launchers: Mapping[str, LauncherSettings]
+    definition: CampaignDefinition, launcher: str, stage_settings: Mapping[str, LauncherSettings]
 ) -> dict[str, Layer]:
     """Return the settings of each stage's training jobs.
 
     The settings of the selection jobs are under the key `SELECTION_JOB_PREFIX`.
     """
-    campaign_layer, layers = read_layer(backend, definition.resources, "resources."), {}
-    for name, (_, files, command_line) in launchers.items():
-        if errors := check_keys(backend, files | command_line):
+    campaign_layer, layers = read_layer(launcher, definition.resources, "resources."), {}
+    for name, (_, files, command_line) in stage_settings.items():
+        if errors := check_keys(launcher, files | command_line):
             raise ConfigError(*errors.values())
-        stage_layer = read_layer(backend, definition.stages[name].resources, f"stages.{name}.resources.")
+        stage_layer = read_layer(launcher, definition.stages[name].resources, f"stages.{name}.resources.")
         layers[name] = merge_layers(files, campaign_layer, stage_layer, command_line)
-    launcher = next(iter(launchers.values()))
-    training_layer = merge_layers(launcher.files, launcher.command_line)
+    settings = next(iter(stage_settings.values()))
+    training_layer = merge_layers(settings.files, settings.command_line)
     selection_layer = {field: setting for field, setting in training_layer.items() if not _is_training_only(field)}
     if (srun_args := selection_layer.get("srun_args")) and isinstance(srun_args.value, list):
         selection_layer["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
     if any(map(list_gpu_requests, layers.values())):
-        selection_layer |= read_layer(backend, {"gpus": 0}, "select_resources.")
+        selection_layer |= read_layer(launcher, {"gpus": 0}, "select_resources.")
     layers[SELECTION_JOB_PREFIX] = merge_layers(
-        selection_layer, read_layer(backend, definition.select_resources, "select_resources.")
+        selection_layer, read_layer(launcher, definition.select_resources, "select_resources.")
     )
     return layers
 

@@ -162,7 +162,7 @@ def build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[
     return {
         "campaign": campaign.definition.name,
         "folder": str(campaign.folder),
-        "on": campaign.on,
+        "on": campaign.launcher,
         "time": current_timestamp(),
         # "shown" holds the results of the significance tests.
         "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],

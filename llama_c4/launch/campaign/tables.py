@@ -18,7 +18,7 @@ from llama_c4.launch.campaign.outcomes import build_outcome
 from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
 from llama_c4.launch.campaign.significance import StageSignificance, matches_recipe
-from llama_c4.launch.stages import SlotStatus
+from llama_c4.launch.job_arrays import JobStatus
 from llama_c4.studies.descriptions import format_loss_with_ci
 
 
@@ -26,20 +26,20 @@ def format_recipe(recipe: Mapping[str, Any]) -> str:
     return " ".join(recipe_to_overrides(recipe))
 
 
-def format_status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageResult]) -> str:
+def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageResult]) -> str:
     """Format the number of jobs per state for each stage, followed by one row per job."""
     states: dict[str, Counter[str]] = {}
     for status in statuses:
-        states.setdefault(status.stage, Counter())[status.state] += 1
+        states.setdefault(status.array_name, Counter())[status.state] += 1
     summary = [(stage, ", ".join(f"{n} {state}" for state, n in counts.items())) for stage, counts in states.items()]
     rows = [("stage", "index", "state", "attempts", "job id", "done", "loss", "run", "reason")]
     for status in statuses:
         rows.append(
             (
-                status.stage,
-                str(status.slot),  # the job's index in its stage
+                status.array_name,
+                str(status.index),  # the job's index in its stage
                 status.state,
-                str(status.starts),
+                str(status.attempts),
                 status.job or "",
                 *_format_run_columns(status, stages),
             )
@@ -58,13 +58,13 @@ def _format_race(stage: StageResult) -> str:
     return "\n".join(formatting.escape_control_characters(f"{stage.name}: {line}") for line in lines)
 
 
-def _format_run_columns(status: SlotStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:
+def _format_run_columns(status: JobStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:
     """Return the progress, loss, label and status reason of a job's run. A job without a run has only a reason."""
-    runs = next((stage.rounds[status.stage] for stage in stages if status.stage in stage.rounds), ())
+    runs = next((stage.rounds[status.array_name] for stage in stages if status.array_name in stage.rounds), ())
     first_line = status.reason.splitlines()[0] if status.reason else ""
-    if status.slot >= len(runs):
+    if status.index >= len(runs):
         return "", "", "", formatting.escape_control_characters(first_line)
-    run, summary = runs[status.slot]
+    run, summary = runs[status.index]
     run_outcome = build_outcome(run, summary)
     # `targets` counts tokens.
     progress = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)

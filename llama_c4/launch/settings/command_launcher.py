@@ -18,6 +18,7 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.allocation import ANY_ARCHITECTURE
+from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.launch.settings.launcher_config import (
     LAUNCHER_GROUP,
     SelectedLauncher,
@@ -26,7 +27,6 @@ from llama_c4.launch.settings.launcher_config import (
     select_launcher,
 )
 from llama_c4.launch.settings.schema import LAUNCHER_PREFIX
-from llama_c4.launch.stages import CLUSTERS
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -44,11 +44,11 @@ _SUPPORTED_PREFIXES = (
 """
 
 
-def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[list[str], list[str]]:
+def split_launcher_overrides(overrides: Sequence[str], launcher_flag: str | None) -> tuple[list[str], list[str]]:
     """Split overrides into those about the launcher, including config folders, and the rest.
 
     Args:
-        on: The launcher given with `--on`, which becomes a `hydra/launcher` override.
+        launcher_flag: The launcher given with `--on`, which becomes a `hydra/launcher` override.
     Raises:
         ConfigError: Another Hydra setting is overridden, several launchers are given, or a custom config group
             changes a run setting.
@@ -76,8 +76,8 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
         raise ConfigError(*errors)
     if custom_groups:
         _reject_run_settings(split_config_dirs(overrides)[0], custom_groups)
-    if on is not None and LAUNCHER_GROUP not in map(parse_key, launcher_overrides):
-        launcher_overrides.append(f"{LAUNCHER_GROUP}={on}")
+    if launcher_flag is not None and LAUNCHER_GROUP not in map(parse_key, launcher_overrides):
+        launcher_overrides.append(f"{LAUNCHER_GROUP}={launcher_flag}")
     return launcher_overrides, other_overrides
 
 
@@ -107,13 +107,13 @@ def _reject_run_settings(config_dirs: Sequence[str], choices: Sequence[str]) -> 
         )
 
 
-def check_backend(name: str | None, overrides: Sequence[str], on: str | None) -> str:
+def require_job_queue(name: str | None, overrides: Sequence[str], launcher_flag: str | None) -> str:
     """Return the launcher's name. Raises ConfigError if the launcher has no job queue or conflicts with `--on`."""
     choice = next((override for override in reversed(overrides) if parse_key(override) == LAUNCHER_GROUP), None)
     if name is None or name not in CLUSTERS:
         raise ConfigError(f"{choice or LAUNCHER_GROUP}: expected a launcher with a job queue. {LAUNCHER_HINT}.")
-    if on not in (None, name):
-        raise ConfigError(f"--on {on}: conflicts with {choice}, which runs jobs on {name}. Remove --on.")
+    if launcher_flag not in (None, name):
+        raise ConfigError(f"--on {launcher_flag}: conflicts with {choice}, which runs jobs on {name}. Remove --on.")
     return name
 
 
@@ -125,18 +125,18 @@ def warn_about_directories(config: DictConfig, explanation: str) -> None:
             logger.warning(f"hydra.{section}.dir={folder}: applies only to train; {explanation}.")
 
 
-def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLauncher:
+def select_work_launcher(overrides: Sequence[str], launcher_flag: str | None) -> SelectedLauncher:
     """Select the launcher of an analysis or evaluation, given its launcher overrides.
 
     Args:
-        on: The launcher given with `--on`, if any.
+        launcher_flag: The launcher given with `--on`, if any.
     Raises:
         ConfigError: A setting is invalid, or the launcher file sets something that applies only to training.
     """
     selected = select_launcher(overrides)
-    if selected.name == "basic" and on is None and not list_custom_groups(overrides):
+    if selected.name == "basic" and launcher_flag is None and not list_custom_groups(overrides):
         return selected
-    check_backend(selected.name, overrides, on)
+    require_job_queue(selected.name, overrides, launcher_flag)
     config = compose_hydra([override for override in overrides if not is_launcher_setting(override)])
     baseline = compose_hydra([])
     defaults = _flatten(baseline)

@@ -27,9 +27,9 @@ from llama_c4.config.formatting import format_value, reveal_confusable_character
 from llama_c4.config.overrides.parser import quote_text, read_overrides, split_top_level
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
+from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.launch.settings.resources import ADDITIONAL_PARAMETERS, Layer, build_resources, merge_layers, read_layer
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig
-from llama_c4.launch.stages import CLUSTERS
 
 LAUNCHER_GROUP = "hydra/launcher"
 _SUBMITIT_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"

@@ -76,12 +76,12 @@ Layer = dict[str, Setting]
 
 
 @cache
-def read_defaults(backend: str) -> Mapping[str, Any]:
+def read_defaults(launcher: str) -> Mapping[str, Any]:
     """Return the fields that a backend supports, with their defaults."""
-    return read_tree(conf_dir() / LAUNCH_KEY / f"{backend}.yaml")
+    return read_tree(conf_dir() / LAUNCH_KEY / f"{launcher}.yaml")
 
 
-def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
+def read_layer(launcher: str, settings: Mapping[str, Any], prefix: str) -> Layer:
     """Read one source of settings into a layer. Messages show each key with `prefix` in front.
 
     Raises:
@@ -89,7 +89,7 @@ def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
     """
     layer: Layer = {}
     for name, value in settings.items():
-        field = name if name in read_defaults(backend) else ALIASES.get(name, str(name))
+        field = name if name in read_defaults(launcher) else ALIASES.get(name, str(name))
         setting = Setting(f"{prefix}{name}", value, _convert(field, name, value))
         if layer.setdefault(field, setting).value != setting.value:
             raise ConfigError(f"{layer[field]} and {setting} are the same setting. Remove one of them.")
@@ -172,7 +172,7 @@ def dump_layer(layer: Layer) -> dict[str, Any]:
     return {ADDITIONAL_PARAMETERS: options, **settings} if options else settings
 
 
-def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> LaunchConfig:
+def build_resources(launcher: str, layer: Layer, *, portable: bool = False) -> LaunchConfig:
     """Validate settings and fill in the backend's defaults.
 
     Args:
@@ -180,8 +180,8 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
     Raises:
         ConfigError: With one message per invalid setting.
     """
-    defaults = read_defaults(backend)
-    errors = check_keys(backend, layer, portable=portable)
+    defaults = read_defaults(launcher)
+    errors = check_keys(launcher, layer, portable=portable)
     layer = {field: setting for field, setting in layer.items() if field not in errors}
     errors |= _check_values(layer, defaults)
     valid = {field: setting for field, setting in layer.items() if field not in errors}
@@ -200,33 +200,33 @@ def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> La
     return resources
 
 
-def read_resources(backend: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
+def read_resources(launcher: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
     """Validate the resources that a campaign (a sequence of sweeps) stores under `key`. Raises ConfigError."""
-    resources = build_resources(backend, read_layer(backend, settings, f"{key}."), portable=True)
+    resources = build_resources(launcher, read_layer(launcher, settings, f"{key}."), portable=True)
     # The stored values were merged from several sources, so errors must not attribute them to `key`.
     resources.sources.clear()
     return resources
 
 
-def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[str, str]:
+def check_keys(launcher: str, layer: Layer, *, portable: bool = False) -> dict[str, str]:
     """Return field → error for unknown settings and, unless `portable`, settings that the backend does not support."""
     submitit_names = {field: name for name, field in ALIASES.items()}
-    supported = [submitit_names.get(field, field) for field in read_defaults(backend)]
+    supported = [submitit_names.get(field, field) for field in read_defaults(launcher)]
     errors = {}
     for field, setting in layer.items():
         base_field = ADDITIONAL_PARAMETERS if field.startswith(f"{ADDITIONAL_PARAMETERS}.") else field
         if base_field not in LAUNCH_FIELDS:
             prefix = setting.key.removesuffix(field)
-            similar = get_close_matches(field, [*supported, *read_defaults(backend)], n=1, cutoff=0.7)
+            similar = get_close_matches(field, [*supported, *read_defaults(launcher)], n=1, cutoff=0.7)
             hint = f"Did you mean {prefix}{similar[0]}?" if similar else f"Available: {', '.join(supported)}."
             if ADDITIONAL_PARAMETERS in supported:
                 hint += f" Other sbatch options belong in {prefix}{ADDITIONAL_PARAMETERS}."
             errors[field] = f"{setting}: unknown launcher setting. {hint}"
         elif portable or setting.value is None:
             continue
-        elif base_field not in read_defaults(backend):
-            errors[field] = f"{setting}: not supported by the {backend} launcher. Available: {', '.join(supported)}."
-        elif backend != "slurm" and field == "gpus" and isinstance(setting.value, str):
+        elif base_field not in read_defaults(launcher):
+            errors[field] = f"{setting}: not supported by the {launcher} launcher. Available: {', '.join(supported)}."
+        elif launcher != "slurm" and field == "gpus" and isinstance(setting.value, str):
             errors[field] = f"{setting}: expected a number. Select local GPUs with CUDA_VISIBLE_DEVICES."
     return errors
 

@@ -41,27 +41,25 @@ class PlannedJob(Protocol):
     def overrides(self) -> Sequence[str]: ...
 
 
-def assign_ranks(backend: str, resources: LaunchConfig, jobs: Sequence[PlannedJob]) -> LaunchConfig:
+def assign_ranks(launcher: str, resources: LaunchConfig, jobs: Sequence[PlannedJob]) -> LaunchConfig:
     """Return the resources of training jobs, with `tasks_per_node` set to the number of tasks that each node starts.
 
-    Args:
-        backend: The launcher's name.
     Raises:
         ConfigError: The settings contradict each other, or a run cannot use that many ranks.
     """
     gpu_jobs = [job for job in jobs if job.config.runtime.device != "cpu"]
-    if backend != "slurm" and resources.nodes != 1:
+    if launcher != "slurm" and resources.nodes != 1:
         raise ConfigError(
-            f"{resources.describe('nodes')}: the {backend} launcher uses only this machine. "
+            f"{resources.describe('nodes')}: the {launcher} launcher uses only this machine. "
             f"Set {LAUNCHER_PREFIX}nodes=1, or use hydra/launcher=submitit_slurm."
         )
-    if backend != "slurm" and resources.num_gpus is None and gpu_jobs and list_visible_gpus():
+    if launcher != "slurm" and resources.num_gpus is None and gpu_jobs and list_visible_gpus():
         num_ranks = max(resources.num_tasks, *(job.config.runtime.processes for job in gpu_jobs))
         if num_ranks > 1:
             source = f"{num_ranks} ranks with one GPU each"
             resources = _replace(resources, gpus=num_ranks, sources=resources.sources | {"gpus": source})
     requested = resources
-    if backend == "slurm":
+    if launcher == "slurm":
         resources = adopt_gpu_variables(resources, os.environ)
     if resources.num_gpus and not gpu_jobs:
         logger.warning(f"{resources.describe_allocation()}: the GPUs stay idle, because runtime.device=cpu.")

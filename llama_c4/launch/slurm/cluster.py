@@ -24,18 +24,25 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_ranges, quote_path
-from llama_c4.launch.job_order import JobRef, find_last_stage, read_predecessors, split_into_waves
+from llama_c4.launch.job_arrays import (
+    DONE_STATES,
+    SUCCESSFUL_STATES,
+    TERMINAL_STATES,
+    JobArray,
+    JobStatus,
+    find_blocker,
+)
+from llama_c4.launch.job_order import JobRef, find_last_array, read_predecessors, split_into_waves
 from llama_c4.launch.manifest import (
     Submission,
-    create_submission,
+    begin_submission,
     find_latest_submission,
     read_manifest,
     record_event,
-    record_submitting,
 )
 from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import (
-    SlotPaths,
+    JobPaths,
     jobs_folder,
     locate_submitit_folder,
     make_folders,
@@ -46,7 +53,6 @@ from llama_c4.launch.slurm import limits, scheduler
 from llama_c4.launch.slurm.environment import read_target_cluster
 from llama_c4.launch.slurm.job_states import Observation, resolve_status
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
-from llama_c4.launch.stages import DONE_STATES, SUCCESSFUL_STATES, TERMINAL_STATES, SlotStatus, Stage, find_blocker
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked
@@ -72,10 +78,10 @@ class SlurmCluster:
     def __init__(self, *, accounting_timeout_seconds: float = ACCOUNTING_TIMEOUT_SECONDS) -> None:
         self._accounting_timeout = accounting_timeout_seconds
 
-    def check_stages(self, stages: Sequence[Stage]) -> list[str]:
-        return _check_commands() or limits.check_stages(stages)
+    def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
+        return _check_commands() or limits.check_arrays(arrays)
 
-    def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
+    def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Submit the missing jobs; see `Cluster.submit`.
 
         Raises:
@@ -85,21 +91,20 @@ class SlurmCluster:
         errors = _check_commands()
         if errors:
             raise ConfigError(*errors)
-        for stage in stages:
-            make_folders(folder, stage.name)
-            make_submitit_folder(folder, stage.resources)
+        for array in arrays:
+            make_folders(folder, array.name)
+            make_submitit_folder(folder, array.resources)
         with _lock_and_reconcile(folder):
-            code_hash, is_deferring = compute_source_sha256(), False
+            source_hash, is_deferring = compute_source_sha256(), False
             earlier_names = {submission.name for submission in read_manifest(folder)}
             try:
-                for stage in stages:
-                    observations = _observe(folder, stages, require_squeue=True)
-                    slots = [] if _is_blocked(stage, observations) else _list_unsubmitted(observations, stage)
-                    if slots and not is_deferring:
-                        slots = _submit_stage(folder, stage, slots, observations, code_hash)
-                    if slots:
-                        deferral = create_submission(folder, stage, slots, cluster="slurm", source_hash=code_hash)
-                        record_submitting(folder, deferral)
+                for array in arrays:
+                    observations = _observe(folder, arrays, require_squeue=True)
+                    indices = [] if _is_blocked(array, observations) else _list_unsubmitted(observations, array)
+                    if indices and not is_deferring:
+                        indices = _submit_array(folder, array, indices, observations, source_hash)
+                    if indices:
+                        deferral = begin_submission(folder, array, indices, launcher="slurm", source_hash=source_hash)
                         record_event(folder, "deferred", deferral)
                         is_deferring = True
             except SchedulerError as error:
@@ -109,44 +114,44 @@ class SlurmCluster:
                 if not new_submissions:
                     raise
                 raise SchedulerError(
-                    f"{error}; {_describe_unsubmitted(folder, stages, new_submissions)}", reason=error.reason
+                    f"{error}; {_describe_unsubmitted(folder, arrays, new_submissions)}", reason=error.reason
                 ) from error
 
-    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
+    def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
         """Read the status of every job. The jobs of a stage that can never start are reported as cancelled."""
-        statuses = [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
+        statuses = [observation.status for observation in _cancel_blocked(_observe(folder, arrays), arrays)]
         has_top_up = is_locked(jobs_folder(folder) / TOP_UP_LOCK)
         reason = (
             f"over the submit limit; {'a waiting command will' if has_top_up else 'repeat the command to'} submit it"
         )
         return [dataclasses.replace(s, reason=reason) if s.state == "deferred" else s for s in statuses]
 
-    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+    def find_active(self, folder: Path, array: JobArray) -> set[int]:
         """Return the slots that are queued, running, or deferred by a command that still waits (none without SLURM).
 
         Raises:
             SchedulerError: squeue did not respond.
         """
-        observations = [] if _check_commands() else _observe(folder, [stage], require_squeue=True)
-        deferred = _list_deferred(observations, stage) if is_locked(jobs_folder(folder) / TOP_UP_LOCK) else []
-        return {*deferred, *(o.status.slot for o in observations if o.is_live and o.status.state not in DONE_STATES)}
+        observations = [] if _check_commands() else _observe(folder, [array], require_squeue=True)
+        deferred = _list_deferred(observations, array) if is_locked(jobs_folder(folder) / TOP_UP_LOCK) else []
+        return {*deferred, *(o.status.index for o in observations if o.is_live and o.status.state not in DONE_STATES)}
 
-    def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
+    def cancel(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         with _lock_and_reconcile(folder):
             unfinished = [
                 o.status
-                for o in _observe(folder, stages)
+                for o in _observe(folder, arrays)
                 if o.status.state == "deferred" or (o.is_live is not False and o.status.state not in TERMINAL_STATES)
             ]
             # Go backwards, because cancelling a job starts the jobs that wait for it to end.
-            for submission, slots, jobs in reversed(_group_by_submission(unfinished, read_manifest(folder))):
+            for submission, indices, jobs in reversed(_group_by_submission(unfinished, read_manifest(folder))):
                 scheduler.cancel(jobs, submission.slurm_cluster)
-                record_event(folder, "cancelled", submission, slots=slots)
+                record_event(folder, "cancelled", submission, indices=indices)
 
     def detach(self, folder: Path) -> None:
         """Do nothing: SLURM jobs do not depend on this process."""
 
-    def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
+    def wait(self, folder: Path, arrays: Sequence[JobArray], *, log_prefix: str = "") -> None:
         """Poll the jobs with exponential backoff until all have ended, and submit the deferred jobs as they fit.
 
         If a job has left the queue without a final state, stop waiting for it after the accounting timeout.
@@ -156,13 +161,13 @@ class SlurmCluster:
         """
         status_logger, poll_seconds = StatusLogger(log_prefix), FIRST_POLL_SECONDS
         left_queue_at: dict[tuple[str, int], float] = {}
-        with closing(_TopUp(folder, stages)) as top_up:
+        with closing(_TopUp(folder, arrays)) as top_up:
             while True:
                 now = time.monotonic()
-                observations = _cancel_blocked(_observe(folder, stages), stages)
+                observations = _cancel_blocked(_observe(folder, arrays), arrays)
                 status_logger.update([observation.status for observation in observations])
                 unfinished = [o for o in observations if o.status.state not in TERMINAL_STATES]
-                left_queue = [(o.status.stage, o.status.slot) for o in unfinished if o.is_live is False]
+                left_queue = [(o.status.array_name, o.status.index) for o in unfinished if o.is_live is False]
                 left_queue_at = {key: left_queue_at.get(key, now) for key in left_queue}
                 is_overdue = all(now - left_queue_at[key] >= self._accounting_timeout for key in left_queue)
                 if not top_up.advance(unfinished) and len(left_queue) == len(unfinished) and is_overdue:
@@ -174,8 +179,8 @@ class SlurmCluster:
 class _TopUp:
     """Submits the deferred jobs of a folder while a command waits."""
 
-    def __init__(self, folder: Path, stages: Sequence[Stage]) -> None:
-        self._folder, self._stages = folder, stages
+    def __init__(self, folder: Path, arrays: Sequence[JobArray]) -> None:
+        self._folder, self._arrays = folder, arrays
         self._lock: FolderLock | None = None
         self._num_errors, self._warned_at = 0, -math.inf
 
@@ -204,27 +209,27 @@ class _TopUp:
         return can_progress
 
     def _submit_in_order(self) -> bool:
-        observations = _observe(self._folder, self._stages, require_squeue=True)
-        for stage in self._stages:
-            if not (slots := _list_deferred(observations, stage)) or _is_blocked(stage, observations):
+        observations = _observe(self._folder, self._arrays, require_squeue=True)
+        for array in self._arrays:
+            if not (indices := _list_deferred(observations, array)) or _is_blocked(array, observations):
                 continue
-            ended = [o.status.state for o in observations if o.status.stage in stage.after and not o.is_live]
-            if stage.condition == "succeeded" and not set(ended) <= set(SUCCESSFUL_STATES):
+            ended = [o.status.state for o in observations if o.status.array_name in array.after and not o.is_live]
+            if array.condition == "succeeded" and not set(ended) <= set(SUCCESSFUL_STATES):
                 return False  # a dependency has left the queue, but its outcome is unknown
-            deferral = find_latest_submission(read_manifest(self._folder), stage.name, slots[0])
+            deferral = find_latest_submission(read_manifest(self._folder), array.name, indices[0])
             assert deferral is not None
-            remaining = _submit_stage(self._folder, deferral.as_stage, slots, observations, deferral.code)
-            if remaining == slots and not any(o.is_live for o in observations):
-                self._warn_about_full_queue(deferral.as_stage)
+            remaining = _submit_array(self._folder, deferral.array, indices, observations, deferral.source_hash)
+            if remaining == indices and not any(o.is_live for o in observations):
+                self._warn_about_full_queue(deferral.array)
             if remaining:
                 break
-            observations = _observe(self._folder, self._stages, require_squeue=True)
+            observations = _observe(self._folder, self._arrays, require_squeue=True)
         return True
 
-    def _warn_about_full_queue(self, stage: Stage) -> None:
+    def _warn_about_full_queue(self, array: JobArray) -> None:
         if time.monotonic() - self._warned_at < WARNING_INTERVAL_SECONDS:
             return
-        if code := limits.find_submit_limit(stage.resources, read_target_cluster(os.environ)):
+        if code := limits.find_submit_limit(array.resources, read_target_cluster(os.environ)):
             self._warned_at = time.monotonic()
             logger.warning(
                 f"sbatch accepts no job ({code}); waiting for your or your group's other jobs to end. If `squeue` "
@@ -245,14 +250,14 @@ def _check_commands() -> list[str]:
     return [f"{', '.join(missing)}: not found. Is this machine part of a SLURM cluster?"] if missing else []
 
 
-def _cancel_blocked(observations: Sequence[Observation], stages: Sequence[Stage]) -> list[Observation]:
+def _cancel_blocked(observations: Sequence[Observation], arrays: Sequence[JobArray]) -> list[Observation]:
     """Report jobs as cancelled if they were never submitted because a failed dependency blocks their stage."""
     reasons = {
-        stage.name: find_blocker(stage, [observation.status for observation in observations]) for stage in stages
+        array.name: find_blocker(array, [observation.status for observation in observations]) for array in arrays
     }
 
     def cancel_if_blocked(observation: Observation) -> Observation:
-        reason = reasons[observation.status.stage]
+        reason = reasons[observation.status.array_name]
         if observation.status.job is not None or not reason:
             return observation
         return dataclasses.replace(
@@ -262,160 +267,172 @@ def _cancel_blocked(observations: Sequence[Observation], stages: Sequence[Stage]
     return [cancel_if_blocked(observation) for observation in observations]
 
 
-def _is_blocked(stage: Stage, observations: Sequence[Observation]) -> bool:
+def _is_blocked(array: JobArray, observations: Sequence[Observation]) -> bool:
     """Check whether a failed dependency blocks a stage. A queued job may still succeed, whatever it has recorded."""
-    return bool(find_blocker(stage, [observation.status for observation in observations if not observation.is_live]))
+    return bool(find_blocker(array, [observation.status for observation in observations if not observation.is_live]))
 
 
-def _submit_stage(
-    folder: Path, stage: Stage, slots: Sequence[int], observations: Sequence[Observation], code_hash: str
+def _submit_array(
+    folder: Path, array: JobArray, indices: Sequence[int], observations: Sequence[Observation], source_hash: str
 ) -> list[int]:
     """Submit as many of these jobs of a stage as the submit limit admits, and return the others."""
     submissions = read_manifest(folder)
-    cluster = _choose_cluster(stage, observations, submissions)
-    max_array_size = stage.resources.max_array_size or scheduler.query_max_array_size(cluster)
-    dependencies = build_dependency(stage, observations, submissions)
-    predecessors = read_predecessors(folder, stage.name)
-    active = _find_active_jobs([predecessors[slot] for slot in slots if slot in predecessors], stage.name)
+    cluster = _choose_cluster(array, observations, submissions)
+    max_array_size = array.resources.max_array_size or scheduler.query_max_array_size(cluster)
+    dependencies = build_dependency(array, observations, submissions)
+    predecessors = read_predecessors(folder, array.name)
+    active = _find_active_jobs([predecessors[index] for index in indices if index in predecessors], array.name)
     # A job cannot depend on a job that another sweep has deferred, so it is deferred too.
     unqueued = {job for job, earlier in active.items() if earlier.job is None and job.folder != folder.resolve()}
     ready = []
-    for slot in chain.from_iterable(split_into_waves(folder, slots, predecessors)):
-        if predecessors.get(slot) in unqueued:
-            unqueued.add(JobRef(folder.resolve(), slot))
+    for index in chain.from_iterable(split_into_waves(folder, indices, predecessors)):
+        if predecessors.get(index) in unqueued:
+            unqueued.add(JobRef(folder.resolve(), index))
         else:
-            ready.append(slot)
+            ready.append(index)
     # SLURM throttles each array separately, so a top-up must keep all queued jobs together within `parallel`.
-    num_live = sum(bool(o.is_live) for o in observations if o.status.stage == stage.name)
-    if stage.resources.parallel and num_live and _list_deferred(observations, stage):
-        ready = ready[: max(0, stage.resources.parallel - num_live)]
+    num_live = sum(bool(o.is_live) for o in observations if o.status.array_name == array.name)
+    if array.resources.parallel and num_live and _list_deferred(observations, array):
+        ready = ready[: max(0, array.resources.parallel - num_live)]
     size = min(len(ready), max_array_size)
-    if size and (num_admitted := limits.count_admitted(stage.resources, cluster, size)) < size:
+    if size and (num_admitted := limits.count_admitted(array.resources, cluster, size)) < size:
         ready = ready[:num_admitted]
-    remaining, earlier_wave = set(slots), list[str]()
+    remaining, earlier_wave = set(indices), list[str]()
     # An array task cannot have a dependency of its own, so each wave of jobs waits for whole arrays. The limit on
     # concurrent jobs also applies per array, so the waves of a throttled stage run one after another.
-    is_throttled = len(ready) > (stage.resources.parallel or len(ready))
+    is_throttled = len(ready) > (array.resources.parallel or len(ready))
     for wave in split_into_waves(folder, ready, predecessors, separate_last=not is_throttled):
-        awaited = _find_active_jobs([predecessors[slot] for slot in wave if slot in predecessors], stage.name).values()
-        arrays = sorted({*earlier_wave, *(s.job for s in awaited if s.job and s.slurm_cluster == cluster)})
+        awaited = _find_active_jobs(
+            [predecessors[index] for index in wave if index in predecessors], array.name
+        ).values()
+        chunks = sorted({*earlier_wave, *(s.job for s in awaited if s.job and s.slurm_cluster == cluster)})
         job_ids: list[str] = []
-        for array, parallel, predecessor in split_into_arrays(wave, max_array_size, stage.resources.parallel):
-            after = [*arrays, *([] if predecessor is None else [job_ids[predecessor]])]
+        for chunk, parallel, predecessor in split_into_chunks(wave, max_array_size, array.resources.parallel):
+            after = [*chunks, *([] if predecessor is None else [job_ids[predecessor]])]
             conditions = [*dependencies, *([f"afterany:{':'.join(after)}"] if after else [])]
-            job, count = _submit_array(folder, stage, array, parallel, ",".join(conditions) or None, code_hash, cluster)
-            remaining -= set(array[:count])
-            if count < len(array):
+            job, count = _submit_chunk(
+                folder, array, chunk, parallel, ",".join(conditions) or None, source_hash, cluster
+            )
+            remaining -= set(chunk[:count])
+            if count < len(chunk):
                 return sorted(remaining)
             job_ids.append(job)
         earlier_wave = job_ids if is_throttled else []
     return sorted(remaining)
 
 
-def _find_active_jobs(jobs: Sequence[JobRef], stage_name: str) -> dict[JobRef, Submission]:
+def _find_active_jobs(jobs: Sequence[JobRef], array_name: str) -> dict[JobRef, Submission]:
     """Map those jobs that `SlurmCluster.find_active` lists to their latest submissions."""
     active = {}
     for folder in {job.folder for job in jobs}:
-        if (stage := find_last_stage(folder, stage_name)) is None:
+        if (array := find_last_array(folder, array_name)) is None:
             continue
-        slots = SlurmCluster().find_active(folder, stage) & {job.slot for job in jobs if job.folder == folder}
+        indices = SlurmCluster().find_active(folder, array) & {job.index for job in jobs if job.folder == folder}
         submissions = read_manifest(folder)
-        for slot in slots:
-            if (submission := find_latest_submission(submissions, stage_name, slot)) is not None:
-                active[JobRef(folder, slot)] = submission
+        for index in indices:
+            if (submission := find_latest_submission(submissions, array_name, index)) is not None:
+                active[JobRef(folder, index)] = submission
     return active
 
 
-def _list_deferred(observations: Sequence[Observation], stage: Stage) -> list[int]:
-    return [o.status.slot for o in observations if (o.status.stage, o.status.state) == (stage.name, "deferred")]
+def _list_deferred(observations: Sequence[Observation], array: JobArray) -> list[int]:
+    return [o.status.index for o in observations if (o.status.array_name, o.status.state) == (array.name, "deferred")]
 
 
-def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list[int]:
+def _list_unsubmitted(observations: Sequence[Observation], array: JobArray) -> list[int]:
     """List the slots of a stage that are neither queued nor done."""
-    in_stage = [observation for observation in observations if observation.status.stage == stage.name]
+    in_array = [observation for observation in observations if observation.status.array_name == array.name]
     return [
-        observation.status.slot
-        for observation in in_stage
+        observation.status.index
+        for observation in in_array
         if not observation.is_live and observation.status.state not in DONE_STATES
     ]
 
 
-def _describe_unsubmitted(folder: Path, stages: Sequence[Stage], new_submissions: Sequence[Submission]) -> str:
+def _describe_unsubmitted(folder: Path, arrays: Sequence[JobArray], new_submissions: Sequence[Submission]) -> str:
     """Format the message that lists the jobs still missing after a partial submission."""
     observations, submitted = (
-        _observe(folder, stages),
-        {(submission.stage, slot) for submission in new_submissions for slot in submission.slots},
+        _observe(folder, arrays),
+        {(submission.array.name, index) for submission in new_submissions for index in submission.indices},
     )
     unsubmitted = {
-        stage.name: [slot for slot in _list_unsubmitted(observations, stage) if (stage.name, slot) not in submitted]
-        for stage in stages
+        array.name: [index for index in _list_unsubmitted(observations, array) if (array.name, index) not in submitted]
+        for array in arrays
     }
-    listing = ", ".join(f"{name} {format_ranges(slots)}" for name, slots in unsubmitted.items() if slots)
+    listing = ", ".join(f"{name} {format_ranges(indices)}" for name, indices in unsubmitted.items() if indices)
     return (
         f"these jobs were not submitted: {listing}. The others continue (see `llama-c4 jobs {quote_path(folder)}`). "
         "Run the same command to submit the missing jobs."
     )
 
 
-def _choose_cluster(stage: Stage, observations: Sequence[Observation], submissions: Sequence[Submission]) -> str | None:
+def _choose_cluster(
+    array: JobArray, observations: Sequence[Observation], submissions: Sequence[Submission]
+) -> str | None:
     """Choose the SLURM cluster for a stage. A job can depend only on jobs of the same cluster."""
     for observation in observations:
-        submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
-        if observation.is_live and observation.status.stage in stage.after and submission is not None:
+        submission = find_latest_submission(submissions, observation.status.array_name, observation.status.index)
+        if observation.is_live and observation.status.array_name in array.after and submission is not None:
             return submission.slurm_cluster
     return read_target_cluster(os.environ)
 
 
-def split_into_arrays(
-    slots: Sequence[int], size: int, parallel: int | None
+def split_into_chunks(
+    indices: Sequence[int], size: int, parallel: int | None
 ) -> Iterator[tuple[Sequence[int], int | None, int | None]]:
     """Split slots into job arrays of at most `size` tasks, with at most `parallel` concurrent tasks in total.
 
     Yields:
         For each array: its slots, its concurrency limit, and the index of the array that it waits for (or None).
     """
-    arrays = [slots[i : i + size] for i in range(0, len(slots), size)]
+    chunks = [indices[i : i + size] for i in range(0, len(indices), size)]
     if parallel is None:
-        yield from ((array, None, None) for array in arrays)
+        yield from ((chunk, None, None) for chunk in chunks)
         return
     # Divide the limit among the arrays. If there are more arrays than `parallel`, each extra one waits for another.
-    num_chains = min(len(arrays), parallel)
-    for index, array in enumerate(arrays):
-        array_limit = parallel // num_chains + (index % num_chains < parallel % num_chains)
-        yield array, array_limit, index - num_chains if index >= num_chains else None
+    num_chains = min(len(chunks), parallel)
+    for position, chunk in enumerate(chunks):
+        limit = parallel // num_chains + (position % num_chains < parallel % num_chains)
+        yield chunk, limit, position - num_chains if position >= num_chains else None
 
 
-def build_dependency(stage: Stage, observations: Sequence[Observation], submissions: Sequence[Submission]) -> list[str]:
+def build_dependency(
+    array: JobArray, observations: Sequence[Observation], submissions: Sequence[Submission]
+) -> list[str]:
     """Build sbatch's `--dependency` on the jobs of earlier stages that are still in the queue.
 
     Jobs that have ended are left out, because the caller has already checked them.
     """
-    dependency_type = "afterok" if stage.condition == "succeeded" else "afterany"
-    live = [o.status for o in observations if o.status.stage in stage.after and o.is_live]
+    dependency_type = "afterok" if array.condition == "succeeded" else "afterany"
+    live = [o.status for o in observations if o.status.array_name in array.after and o.is_live]
     job_ids = [job for _, _, jobs in _group_by_submission(live, submissions) for job in jobs]
     return [f"{dependency_type}:{':'.join(job_ids)}"] if job_ids else []
 
 
 def _group_by_submission(
-    statuses: Iterable[SlotStatus], submissions: Sequence[Submission]
+    statuses: Iterable[JobStatus], submissions: Sequence[Submission]
 ) -> list[tuple[Submission, list[int], list[str]]]:
     """Group jobs by their latest submission, and list each group's slots and job ids. A whole array has one id."""
-    latest = [(find_latest_submission(submissions, status.stage, status.slot), status.slot) for status in statuses]
+    latest = [
+        (find_latest_submission(submissions, status.array_name, status.index), status.index) for status in statuses
+    ]
     groups = []
     for submission in submissions:
-        if slots := [slot for candidate, slot in latest if candidate is submission]:
-            jobs = [submission.job] if set(slots) == set(submission.slots) else map(submission.format_job_id, slots)
-            groups.append((submission, slots, [job for job in jobs if job is not None]))
+        if indices := [index for candidate, index in latest if candidate is submission]:
+            jobs = (
+                [submission.job] if set(indices) == set(submission.indices) else map(submission.format_job_id, indices)
+            )
+            groups.append((submission, indices, [job for job in jobs if job is not None]))
     return groups
 
 
-def _submit_array(
+def _submit_chunk(
     folder: Path,
-    stage: Stage,
-    slots: Sequence[int],
+    array: JobArray,
+    indices: Sequence[int],
     parallel: int | None,
     dependency: str | None,
-    code_hash: str,
+    source_hash: str,
     cluster: str | None,
 ) -> tuple[str, int]:
     """Submit one job array and record it in the manifest. While it exceeds a submit limit, drop its second half.
@@ -425,20 +442,21 @@ def _submit_array(
     """
     from llama_c4.launch.slurm.submitit_adapter import submit_held
 
-    if not slots:
+    if not indices:
         return "", 0
-    submission = create_submission(folder, stage, slots, cluster="slurm", source_hash=code_hash, slurm_cluster=cluster)
-    record_submitting(folder, submission)
+    submission = begin_submission(
+        folder, array, indices, launcher="slurm", source_hash=source_hash, slurm_cluster=cluster
+    )
     try:
         job = submit_held(folder, submission, parallel=parallel, dependency=dependency)
     except SchedulerError as error:
         _reconcile_submission(folder, submission, _query_queue([submission]), reason=str(error))
         if not limits.parse_submit_limit(error.reason):
             raise
-        return _submit_array(folder, stage, slots[: len(slots) // 2], parallel, dependency, code_hash, cluster)
+        return _submit_chunk(folder, array, indices[: len(indices) // 2], parallel, dependency, source_hash, cluster)
     scheduler.release(job, cluster)
     record_event(folder, "submitted", submission, job=job)
-    return job, len(slots)
+    return job, len(indices)
 
 
 def _reconcile(folder: Path) -> None:
@@ -496,19 +514,19 @@ def _parse_array_id(row: QueueEntry) -> str:
 
 def _find_recorded_job_id(folder: Path, submission: Submission) -> str | None:
     """Return the array's job id from the status file of any of its jobs, or None if none has started."""
-    for slot in submission.slots:
-        record = read_record(SlotPaths(folder, submission.stage, slot))
+    for index in submission.indices:
+        record = read_record(JobPaths(folder, submission.array.name, index))
         if record is not None and record.submission == submission.name and record.job is not None:
             return record.job.split("_")[0]
     return None
 
 
-def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = False) -> list[Observation]:
+def _observe(folder: Path, arrays: Sequence[JobArray], *, require_squeue: bool = False) -> list[Observation]:
     """Determine the status of every job from its status file and squeue, and from sacct if they are inconclusive."""
     submissions = read_manifest(folder)
-    slots = [(stage.name, slot) for stage in stages for slot in range(stage.num_slots)]
-    submission_by_slot = {key: find_latest_submission(submissions, *key) for key in slots}
-    by_name = {submission.name: submission for submission in submission_by_slot.values() if submission is not None}
+    indices = [(array.name, index) for array in arrays for index in range(array.num_jobs)]
+    submission_by_index = {key: find_latest_submission(submissions, *key) for key in indices}
+    by_name = {submission.name: submission for submission in submission_by_index.values() if submission is not None}
     queue: Mapping[str, QueueEntry] | None
     try:
         queue = {row.job: row for row in _query_queue(by_name.values())}
@@ -516,25 +534,27 @@ def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = Fa
         if require_squeue:
             raise
         queue = None
-    records = {key: read_record(SlotPaths(folder, *key)) for key in slots}
+    records = {key: read_record(JobPaths(folder, *key)) for key in indices}
 
     def observe_all(accounting: Mapping[str, str]) -> list[Observation]:
         observations = [
             resolve_status(
-                *key, submission=submission_by_slot[key], record=records[key], queue=queue, sacct_states=accounting
+                *key, submission=submission_by_index[key], record=records[key], queue=queue, sacct_states=accounting
             )
-            for key in slots
+            for key in indices
         ]
         return [
-            _add_log_hint(folder, observation, submission_by_slot[observation.status.stage, observation.status.slot])
+            _add_log_hint(
+                folder, observation, submission_by_index[observation.status.array_name, observation.status.index]
+            )
             for observation in observations
         ]
 
     observations = observe_all({})
     unresolved = {
         s.name: s
-        for key, observation in zip(slots, observations, strict=True)
-        if _needs_accounting(observation) and (s := submission_by_slot[key]) is not None
+        for key, observation in zip(indices, observations, strict=True)
+        if _needs_accounting(observation) and (s := submission_by_index[key]) is not None
     }
     return observe_all(_query_accounting(unresolved.values())) if unresolved else observations
 
@@ -545,7 +565,11 @@ def _add_log_hint(folder: Path, observation: Observation, submission: Submission
         return observation
     status, stream = observation.status, "out" if submission.resources.stderr_to_stdout else "err"
     slurm_log = locate_submitit_folder(folder, submission.resources) / f"{status.job}_0_log.{stream}"
-    if status.state != "failed" or SlotPaths(folder, status.stage, status.slot).log.exists() or not slurm_log.exists():
+    if (
+        status.state != "failed"
+        or JobPaths(folder, status.array_name, status.index).log.exists()
+        or not slurm_log.exists()
+    ):
         return observation
     return dataclasses.replace(
         observation, status=dataclasses.replace(status, reason=f"{status.reason}; see {slurm_log}")

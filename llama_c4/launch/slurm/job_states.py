@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from llama_c4.launch.job_arrays import DONE_STATES, TERMINAL_STATES, JobStatus
 from llama_c4.launch.manifest import Submission
-from llama_c4.launch.paths import SlotRecord
+from llama_c4.launch.paths import JobRecord
 from llama_c4.launch.slurm.scheduler import PENDING_STATES, PREEMPTED, RUNNING_STATES, QueueEntry
-from llama_c4.launch.stages import DONE_STATES, TERMINAL_STATES, SlotStatus
 from llama_c4.runtime.outcome import JobState
 
 
@@ -24,16 +24,16 @@ class Observation:
         is_live: True if the job is queued or running; None if squeue did not respond.
     """
 
-    status: SlotStatus
+    status: JobStatus
     is_live: bool | None
 
 
 def resolve_status(
-    stage: str,
-    slot: int,
+    array_name: str,
+    index: int,
     *,
     submission: Submission | None,
-    record: SlotRecord | None,
+    record: JobRecord | None,
     queue: Mapping[str, QueueEntry] | None,
     sacct_states: Mapping[str, str],
 ) -> Observation:
@@ -47,14 +47,16 @@ def resolve_status(
         queue: Job id → squeue row; None if squeue did not respond.
         sacct_states: Job id → latest state in sacct.
     """
-    num_attempts = 0 if record is None else record.starts
+    num_attempts = 0 if record is None else record.attempts
     if submission is None or submission.job is None:
         state: JobState = "pending"
         if submission is not None and submission.step == "deferred":
-            state = "cancelled" if slot in submission.cancelled else "deferred"
+            state = "cancelled" if index in submission.cancelled else "deferred"
         reason = "cancelled" if state == "cancelled" else ""
-        return Observation(SlotStatus(stage=stage, slot=slot, state=state, starts=num_attempts, reason=reason), False)
-    job = submission.format_job_id(slot) or ""
+        return Observation(
+            JobStatus(array_name=array_name, index=index, state=state, attempts=num_attempts, reason=reason), False
+        )
+    job = submission.format_job_id(index) or ""
     current_record = record if record is not None and record.submission == submission.name else None
     row = None if queue is None else queue.get(job)
     is_live = None if queue is None else row is not None and row.is_live
@@ -74,13 +76,14 @@ def resolve_status(
                 "no longer in the queue; sacct is not up to date",
             )
     else:
-        state, reason = _infer_unlisted_state(submission, slot, current_record, has_queue=queue is not None)
+        state, reason = _infer_unlisted_state(submission, index, current_record, has_queue=queue is not None)
     return Observation(
-        SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=num_attempts, reason=reason), is_live
+        JobStatus(array_name=array_name, index=index, state=state, job=job, attempts=num_attempts, reason=reason),
+        is_live,
     )
 
 
-def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) -> tuple[JobState, str]:
+def _translate_slurm_state(slurm_state: str, current_record: JobRecord | None) -> tuple[JobState, str]:
     if slurm_state in PENDING_STATES:
         return (
             ("pending", "")
@@ -100,9 +103,9 @@ def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) 
 
 
 def _infer_unlisted_state(
-    submission: Submission, slot: int, current_record: SlotRecord | None, *, has_queue: bool
+    submission: Submission, index: int, current_record: JobRecord | None, *, has_queue: bool
 ) -> tuple[JobState, str]:
-    if slot in submission.cancelled:
+    if index in submission.cancelled:
         return "cancelled", "cancelled"
     if not has_queue:
         return "unknown", "squeue did not respond"

@@ -13,11 +13,11 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 
 from llama_c4.config.formatting import format_count
+from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, LaunchConfig
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.environment import GPU_VARIABLES, build_sbatch_environment, read_target_cluster
 from llama_c4.launch.slurm.sbatch import build_arguments
-from llama_c4.launch.stages import Stage
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -55,25 +55,25 @@ SITE_SPECIFIC_SETTINGS = ("account", "partition", "qos", "constraint", "gres", "
 """Settings whose values are names defined by the site."""
 
 
-def check_stages(stages: Sequence[Stage]) -> list[str]:
+def check_arrays(arrays: Sequence[JobArray]) -> list[str]:
     """Return the reasons why SLURM would reject the stages (job arrays) or never start them.
 
     Stages with identical resources share their messages. Two conditions are logged instead of returned: no node can run
     a job right now (for example because nodes are drained), and a job requests no GPU although the nodes have GPUs.
     """
-    for setting in {s.resources.describe("max_num_timeout") for s in stages if s.resources.max_num_timeout == 0}:
+    for setting in {s.resources.describe("max_num_timeout") for s in arrays if s.resources.max_num_timeout == 0}:
         logger.warning(
             f"{setting}: a job that reaches its time limit saves a checkpoint but is not requeued. "
             f"Set {LAUNCHER_PREFIX}max_num_timeout=null to resume automatically."
         )
-    groups: dict[str, list[Stage]] = {}
-    for stage in stages:
-        arguments = [*build_arguments(stage.resources), str(stage.resources.signal_seconds)]
-        groups.setdefault(" ".join(arguments), []).append(stage)
+    groups: dict[str, list[JobArray]] = {}
+    for array in arrays:
+        arguments = [*build_arguments(array.resources), str(array.resources.signal_seconds)]
+        groups.setdefault(" ".join(arguments), []).append(array)
     return [
         f"{names}: {reason}"
         for group in groups.values()
-        for names in [", ".join(stage.name for stage in group)]
+        for names in [", ".join(array.name for array in group)]
         for reason in _check_resources(names, group[0].resources)
     ]
 
@@ -101,7 +101,7 @@ def count_admitted(resources: LaunchConfig, cluster: str | None, num_jobs: int) 
     return 0 if is_rejected(1) else 1 + bisect_left(range(2, num_jobs), True, key=is_rejected)
 
 
-def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]:
+def _check_resources(array_names: str, resources: LaunchConfig) -> Iterator[str]:
     cluster = read_target_cluster(os.environ)
     environ = build_sbatch_environment(os.environ, resources, cluster)
     partitions = scheduler.query_partitions(environ.get("SBATCH_PARTITION", resources.partition), cluster)
@@ -133,13 +133,13 @@ def _check_resources(stage_names: str, resources: LaunchConfig) -> Iterator[str]
             cpu_note = f" (with cpus={requested.cpus}, a task's share of a node; set cpus_per_task to change it)"
             yield f"sbatch would reject this job: {rejection}{hint}{'' if requested == resources else cpu_note}"
             return
-        logger.info(f"{stage_names}: no node can run this job right now; it will stay pending until one can")
+        logger.info(f"{array_names}: no node can run this job right now; it will stay pending until one can")
     gpus_unspecified = resources.num_gpus is None and not any(
         f"SBATCH_{name}" in environ for name in (*GPU_VARIABLES, "GRES")
     )
     if gpus_unspecified and any(count_gpus(node) for node, _ in nodes):
         logger.info(
-            f"{stage_names}: no GPU was requested, but some nodes have GPUs. "
+            f"{array_names}: no GPU was requested, but some nodes have GPUs. "
             f"Set {LAUNCHER_PREFIX}gpus_per_node=1, or 0 for a CPU job."
         )
     key = "SBATCH_TIMELIMIT" if "SBATCH_TIMELIMIT" in environ else "time"
@@ -239,7 +239,7 @@ def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: 
     if not cores_per_gpu or _SITE_DEFAULT in scheduler.query_job_defaults(cluster):
         return resources
     cpus = max(1, requested_gpus // (resources.tasks_per_node or 1)) * min(cores_per_gpu)
-    return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # a pydantic dataclass, unknown to mypy
+    return dataclasses.replace(resources, cpus=cpus)
 
 
 def count_node_cores(node: Mapping[str, str], partition: Mapping[str, str]) -> int:

@@ -47,7 +47,7 @@ def submit_held(folder: Path, submission: Submission, *, parallel: int | None, d
         SchedulerError: sbatch rejected the job.
         ConfigError: SLURM is not installed on this machine.
     """
-    name, cluster, num_jobs = submission.name, submission.slurm_cluster, len(submission.slots)
+    name, cluster, num_jobs = submission.name, submission.slurm_cluster, len(submission.indices)
     environ = build_sbatch_environment(os.environ, submission.resources, cluster)
     resources = add_cpu_share(submission.resources, environ, cluster)
     python = f"{IGNORE_USR2} {resources.python or shlex.quote(sys.executable)}"
@@ -65,11 +65,13 @@ def submit_held(folder: Path, submission: Submission, *, parallel: int | None, d
         before, parameters["teardown"] = build_script_lines(jobs_folder(folder).resolve())
         parameters["setup"] += before
     executor.update_parameters(**parameters)
-    shared_arguments = (submission.call, str(folder.resolve()), submission.stage)
+    shared_arguments = (submission.array.call, str(folder.resolve()), submission.array.name)
     try:
         # submitit has no parameter for the environment of sbatch.
         with override_environment(dict.fromkeys(os.environ) | environ):
-            jobs = executor.map_array(slurm_job, *([value] * num_jobs for value in shared_arguments), submission.slots)
+            jobs = executor.map_array(
+                slurm_job, *([value] * num_jobs for value in shared_arguments), submission.indices
+            )
     except (submitit.core.utils.FailedJobError, submitit.core.utils.FailedSubmissionError) as error:
         reason = " ".join(str(error).split())
         raise SchedulerError(f"sbatch rejected {name}: {reason}", reason=reason) from error

@@ -21,19 +21,19 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.sweep import Job
+from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray, JobStatus, load_cluster
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
-from llama_c4.launch.paths import SlotPaths, make_folders
+from llama_c4.launch.paths import JobPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.stages import TRAIN_CALL, SlotStatus, Stage, load_cluster
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.launch.sweeps.submitted_runs import (
-    SWEEP_STAGE_NAME,
+    SWEEP_ARRAY,
     SubmittedRun,
     find_submitted,
     list_sweep_dirs,
     read_planned_runs,
-    wait_for_slots,
+    wait_for_jobs,
 )
 from llama_c4.launch.sweeps.trunk_plan import TrunkSource, find_queued_trunks, plan_trunks
 from llama_c4.log import get_logger
@@ -47,42 +47,41 @@ from llama_c4.runtime.outcome import JobOutcome
 logger = get_logger(__name__)
 
 
-def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> Iterator[tuple[Job, JobOutcome]]:
+def run_cluster_sweep(
+    jobs: Sequence[Job], *, launcher: str, resources: LaunchConfig
+) -> Iterator[tuple[Job, JobOutcome]]:
     """Submit the jobs and, unless `launch.detach` is set, wait for them and yield their outcomes.
 
-    Args:
-        on: The launcher's name.
-        launch: The jobs' resources and launcher settings.
     Raises:
         ConfigError: A queued job uses one of the run folders with a different config.
         TrainingError: The scheduler rejected the jobs.
     """
-    folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
-    queued = find_queued_trunks(jobs, on=on)
-    submitted = find_submitted(jobs, folder, on=on)
+    folder, cluster = locate_sweep_folder(jobs, launcher=launcher), load_cluster(launcher)
+    queued = find_queued_trunks(jobs, launcher=launcher)
+    submitted = find_submitted(jobs, folder, launcher=launcher)
     if all(run.folder == folder for run in submitted):
         submitted = []  # `Cluster.submit` resumes this sweep's own folder
     other_sweeps = _report_submitted(submitted, len(jobs))
     submitted_numbers = {run.job.number for run in submitted}
-    ended: list[tuple[SlotStatus, Job, Path]] = []
+    ended: list[tuple[JobStatus, Job, Path]] = []
     if remaining := [job for job in jobs if job.number not in submitted_numbers]:
-        folder = locate_sweep_folder(remaining, on=on)
+        folder = locate_sweep_folder(remaining, launcher=launcher)
         remaining = _restore_order(folder, remaining)
         write_plan(folder, remaining, queued)
         _link_folder(folder, remaining)
-        stage = Stage(name=SWEEP_STAGE_NAME, num_slots=len(remaining), call=TRAIN_CALL, resources=launch)
+        array = JobArray(name=SWEEP_ARRAY, num_jobs=len(remaining), call=TRAIN_CALL, resources=resources)
         reopen_jobs(
             folder,
-            stage,
+            array,
             cluster,
-            lambda slot, state: inspect_run(remaining[slot].config, in_sweep=True).ended_as(state),
+            lambda index, state: inspect_run(remaining[index].config, in_sweep=True).ended_as(state),
         )
-        statuses = submit_and_wait(folder, [stage], on=on, cluster=cluster)
-        ended = [(status, remaining[status.slot], folder) for status in statuses]
-    if launch.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
+        statuses = submit_and_wait(folder, [array], launcher=launcher)
+        ended = [(status, remaining[status.index], folder) for status in statuses]
+    if resources.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
         return
-    for other_folder, slots in other_sweeps.items():
-        ended += [(status, slots[status.slot], other_folder) for status in wait_for_slots(other_folder, set(slots))]
+    for other_folder, indices in other_sweeps.items():
+        ended += [(status, indices[status.index], other_folder) for status in wait_for_jobs(other_folder, set(indices))]
     yield from ((job, read_outcome(sweep_folder, status)) for status, job, sweep_folder in ended)
 
 
@@ -90,16 +89,16 @@ def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[
     """Log which sweeps already have some of the jobs, and return sweep folder → slot → job."""
     folders: dict[Path, dict[int, Job]] = {}
     for run in submitted:
-        folders.setdefault(run.folder, {})[run.slot] = run.job
-    for folder, slots in folders.items():
-        count = f"{len(slots)} of {format_count(num_jobs, 'job')}"
+        folders.setdefault(run.folder, {})[run.index] = run.job
+    for folder, indices in folders.items():
+        count = f"{len(indices)} of {format_count(num_jobs, 'job')}"
         logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(folder)}`")
     return folders
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
     """Order the jobs as in the folder's existing plan.json, because job states are stored by index."""
-    paths = SlotPaths(folder, SWEEP_STAGE_NAME, 0)
+    paths = JobPaths(folder, SWEEP_ARRAY, 0)
     if not paths.plan.exists():
         return list(jobs)
     jobs_by_run_folder = {str(run_folder(job.config)): job for job in jobs}
@@ -126,12 +125,12 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
             ) from error
 
 
-def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
+def locate_sweep_folder(jobs: Sequence[Job], *, launcher: str) -> Path:
     """Return the sweep's job folder: next to its runs, and named by a hash of the runs and the launcher."""
     # `recipe_identity` is the hash of the settings that affect a run's result.
     runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
-    digest = hashlib.sha256(json.dumps([on, runs]).encode()).hexdigest()
-    candidates = [directory / f"{on}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
+    digest = hashlib.sha256(json.dumps([launcher, runs]).encode()).hexdigest()
+    candidates = [directory / f"{launcher}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
     existing = [path for path in candidates if path.is_dir() and not path.is_symlink()]
     return (existing or [path for path in candidates if not path.is_symlink()] or candidates)[0]
 
@@ -144,27 +143,27 @@ def write_plan(folder: Path, jobs: Sequence[Job], queued: Sequence[TrunkSource] 
     """
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
-    make_folders(folder, SWEEP_STAGE_NAME)
-    paths = SlotPaths(folder, SWEEP_STAGE_NAME, 0)
+    make_folders(folder, SWEEP_ARRAY)
+    paths = JobPaths(folder, SWEEP_ARRAY, 0)
     configs = paths.plan.parent / "configs"
     configs.mkdir(exist_ok=True)
-    for slot, job in enumerate(jobs):
-        write_text(configs / f"{slot:03d}.yaml", to_yaml(job.config))
+    for index, job in enumerate(jobs):
+        write_text(configs / f"{index:03d}.yaml", to_yaml(job.config))
     store_jobs(paths.plan.parent, hydra_jobs)
     runs: list[dict[str, object]] = [
         {
-            "config": str((configs / f"{slot:03d}.yaml").relative_to(folder)),
+            "config": str((configs / f"{index:03d}.yaml").relative_to(folder)),
             "label": job.label,
             "run": str(run_folder(job.config)),
             "recipe": recipe_identity(job.config),
         }
-        for slot, job in enumerate(jobs)
+        for index, job in enumerate(jobs)
     ]
     for run, job in zip(runs, jobs, strict=True):
         if keeps_trunk(job.config) and (trunk := describe_trunk(job.config)):
             run["trunk"] = trunk.to_json()
-    for slot, source in plan_trunks([job.config for job in jobs], queued=queued).sources.items():
+    for index, source in plan_trunks([job.config for job in jobs], queued=queued).sources.items():
         if source.job is not None:
             predecessor = JobRef(folder.resolve(), source.job) if isinstance(source.job, int) else source.job
-            runs[slot]["after"] = predecessor.to_json(folder)
+            runs[index]["after"] = predecessor.to_json(folder)
     write_json(paths.plan, {"runs": runs})

@@ -17,18 +17,18 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import quote_path
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder
 from llama_c4.config.sweep import Job
+from llama_c4.launch.job_arrays import DONE_STATES, JobStatus, load_cluster
 from llama_c4.launch.manifest import find_latest_submission, read_manifest
-from llama_c4.launch.paths import JOB_MANIFEST_FILE, SlotPaths, read_record
+from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, read_record
 from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
-from llama_c4.launch.stages import DONE_STATES, SlotStatus, load_cluster
 from llama_c4.log import get_logger
 from llama_c4.run.state import inspect_run
 from llama_c4.runtime.atomic_io import read_json
 
 logger = get_logger(__name__)
 
-SWEEP_STAGE_NAME = "sweep"
+SWEEP_ARRAY = "sweep"
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class SubmittedRun:
 
     job: Job
     folder: Path
-    slot: int
+    index: int
     is_active: bool
 
 
@@ -63,7 +63,7 @@ def list_sweep_folders(jobs: Sequence[Job]) -> list[Path]:
 
 def read_planned_runs(folder: Path) -> list[dict[str, str]]:
     """Read a sweep's plan.json, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
-    path = SlotPaths(folder, SWEEP_STAGE_NAME, 0).plan
+    path = JobPaths(folder, SWEEP_ARRAY, 0).plan
     with suppress(KeyError, TypeError):
         runs: list[dict[str, str]] = read_json(path)["runs"]
         if runs and all(isinstance(run[key], str) for run in runs for key in ("run", "config")):
@@ -71,7 +71,7 @@ def read_planned_runs(folder: Path) -> list[dict[str, str]]:
     raise CheckpointError(f"{path}: expected a list of runs. Restore the file, or remove {folder} once its jobs end.")
 
 
-def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> list[SubmittedRun]:
+def find_submitted(jobs: Sequence[Job], current_folder: Path, *, launcher: str) -> list[SubmittedRun]:
     """Find the jobs that any sweep has queued or running, or that a sweep on the launcher `on` has completed.
 
     Raises:
@@ -85,7 +85,7 @@ def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> lis
     by_job_number: dict[int, SubmittedRun] = {}
     for folder in folders.values():
         try:
-            for run in _match_slots(folder, jobs_by_run_folder, on):
+            for run in _match_jobs(folder, jobs_by_run_folder, launcher):
                 if run.job.number not in by_job_number or run.is_active > by_job_number[run.job.number].is_active:
                     by_job_number[run.job.number] = run
         except CheckpointError as error:  # one corrupt folder must not block every later sweep
@@ -95,37 +95,37 @@ def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> lis
     return list(by_job_number.values())
 
 
-def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> Iterator[SubmittedRun]:
+def _match_jobs(folder: Path, jobs_by_run_folder: dict[Path, Job], launcher: str) -> Iterator[SubmittedRun]:
     if not (submissions := read_manifest(folder)):
         return
     submission, plan = submissions[-1], read_planned_runs(folder)
     jobs = {
-        slot: job
-        for slot, run in enumerate(plan)
+        index: job
+        for index, run in enumerate(plan)
         if (job := jobs_by_run_folder.get(Path(submission.cwd, run["run"]).resolve()))
     }
     done = {
-        slot: record.state
-        for slot in jobs
-        if (record := read_record(SlotPaths(folder, SWEEP_STAGE_NAME, slot)))
+        index: record.state
+        for index in jobs
+        if (record := read_record(JobPaths(folder, SWEEP_ARRAY, index)))
         and record.state in DONE_STATES
-        and (latest := find_latest_submission(submissions, SWEEP_STAGE_NAME, slot))
+        and (latest := find_latest_submission(submissions, SWEEP_ARRAY, index))
         and latest.name == record.submission
     }
     active = (
-        load_cluster(submission.cluster).find_active(folder, submission.as_stage) - done.keys()
+        load_cluster(submission.launcher).find_active(folder, submission.array) - done.keys()
         if jobs.keys() - done
         else set()
     )
-    for slot, job in jobs.items():
-        is_done = slot in done and submission.cluster == on
-        if slot not in active and not (is_done and inspect_run(job.config, in_sweep=True).ended_as(done[slot])):
+    for index, job in jobs.items():
+        is_done = index in done and submission.launcher == launcher
+        if index not in active and not (is_done and inspect_run(job.config, in_sweep=True).ended_as(done[index])):
             continue
-        config_file = folder / plan[slot]["config"]
+        config_file = folder / plan[index]["config"]
         # "recipe" is the hash of the settings that affect the run's result.
-        if (plan[slot].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
-            yield SubmittedRun(job, folder, slot, slot in active)
-        elif slot in active:
+        if (plan[index].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
+            yield SubmittedRun(job, folder, index, index in active)
+        elif index in active:
             changes = ", ".join(list_recipe_differences(load_config(config_file), job.config))
             raise ConfigError(
                 f"{run_folder(job.config)}: a queued or running job trains another recipe there ({changes}). Choose "
@@ -133,21 +133,21 @@ def _match_slots(folder: Path, jobs_by_run_folder: dict[Path, Job], on: str) -> 
             )
 
 
-def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
+def wait_for_jobs(folder: Path, indices: set[int]) -> list[JobStatus]:
     """Wait until some slots of a sweep have left the queue, without starting or waiting for its other slots."""
     submission = read_manifest(folder)[-1]
     cluster, poll_seconds, last_active_time = (
-        load_cluster(submission.cluster),
+        load_cluster(submission.launcher),
         slurm.FIRST_POLL_SECONDS,
         time.monotonic(),
     )
     while True:
         with suppress(SchedulerError):  # if the SLURM controller is busy, try again at the next poll
-            if slots & cluster.find_active(folder, submission.as_stage):
+            if indices & cluster.find_active(folder, submission.array):
                 last_active_time = time.monotonic()
             else:
                 statuses = [
-                    status for status in cluster.read_statuses(folder, [submission.as_stage]) if status.slot in slots
+                    status for status in cluster.read_statuses(folder, [submission.array]) if status.index in indices
                 ]
                 # Accounting lags behind the queue, so wait a limited time for unknown states to resolve.
                 is_overdue = time.monotonic() - last_active_time > slurm.ACCOUNTING_TIMEOUT_SECONDS

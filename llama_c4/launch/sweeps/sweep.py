@@ -22,18 +22,18 @@ from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
 from llama_c4.launch.search.sweeper import BASIC_SWEEPER, check_same_sweeper, check_sweeper
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.schema import LaunchConfig, split_launch
 from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
-from llama_c4.launch.stages import TRAIN_CALL, Stage
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import format_forecast
 from llama_c4.launch.sweeps.in_process import Train, run_basic_sweep, run_packed_sweep
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
-from llama_c4.launch.sweeps.submitted_runs import SWEEP_STAGE_NAME
+from llama_c4.launch.sweeps.submitted_runs import SWEEP_ARRAY
 from llama_c4.launch.sweeps.trunk_plan import find_queued_trunks, order_in_waves, plan_trunks
 from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_widening, split_widen
 from llama_c4.launch.workload import Workload
@@ -76,15 +76,15 @@ class Sweep:
 
     def describe_workload(self, jobs: Sequence[Job]) -> Workload:
         """Describe some jobs of this sweep for the checks and the forecast."""
-        cluster, launch = None if self.launch is None else self.launcher, self.launch
-        queued = [] if cluster is None else find_queued_trunks(jobs, on=cluster)
+        launcher, arrays, queued = None, [], []
+        if self.launcher is not None and self.launch is not None:
+            launcher, queued = self.launcher, find_queued_trunks(jobs, launcher=self.launcher)
+            arrays = [JobArray(name=SWEEP_ARRAY, num_jobs=len(jobs), call=TRAIN_CALL, resources=self.launch)]
         return Workload(
-            runs={SWEEP_STAGE_NAME: jobs},
+            runs={SWEEP_ARRAY: jobs},
             outputs=Path(jobs[0].config.run.output_dir),
-            cluster=cluster,
-            stages=[]
-            if launch is None
-            else [Stage(name=SWEEP_STAGE_NAME, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)],
+            launcher=launcher,
+            arrays=arrays,
             trunks=plan_trunks([job.config for job in jobs], queued=queued),
         )
 
@@ -108,7 +108,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
     widening = read_widening(widen, jobs)
     # Jobs with the same group choices have the same Hydra settings.
     variants = list({tuple(get_selected_choices(job.overrides).items()): job for job in jobs}.values())
-    launcher, launch = selected = select_launcher(overrides, [job.overrides for job in jobs])
+    launcher, resources = selected = select_launcher(overrides, [job.overrides for job in jobs])
     for job in variants:
         job_config = compose_hydra(job.overrides, job_num=job.hydra_job_num)
         check_job_settings(job_config)
@@ -119,18 +119,18 @@ def read_sweep(overrides: list[str]) -> Sweep:
         read_jobs(describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs), packed=True)
     if launcher != "basic" or space is not None:
         check_single_submitter("the same search" if launcher == "basic" else "the same jobs")
-    if launcher is not None and launch is not None:
-        launch = assign_ranks(launcher, launch, jobs)
-        if launch.detach and (batch_size := config.hydra.sweeper.get("max_batch_size")) and batch_size < len(jobs):
+    if launcher is not None and resources is not None:
+        resources = assign_ranks(launcher, resources, jobs)
+        if resources.detach and (batch_size := config.hydra.sweeper.get("max_batch_size")) and batch_size < len(jobs):
             raise ConfigError(
                 f"hydra.sweeper.max_batch_size={batch_size}: a detached sweep cannot wait between batches. Remove it "
                 "and limit the number of concurrent jobs instead, for example with hydra.launcher.array_parallelism."
             )
     if space is None:
-        return Sweep(launcher, launch, jobs, config, widening, None)
+        return Sweep(launcher, resources, jobs, config, widening, None)
     with use_as_hydra_config(config):
         search = Search(config, space, jobs, selected)
-    return Sweep(launcher, launch, list(islice(cycle(jobs), search.num_trials)), config, None, search)
+    return Sweep(launcher, resources, list(islice(cycle(jobs), search.num_trials)), config, None, search)
 
 
 def run_sweep(overrides: list[str], *, train: Train) -> int:
@@ -226,7 +226,7 @@ def _run_jobs(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> list[tuple[Job
     for line in workload.trunks.describe() if sweep.launch is None else [format_forecast(workload.forecast())]:
         logger.info(line)
     inputs = dict(zip((job.hydra_job_num for job in jobs), workload.require_valid(), strict=True))
-    for state in workload.states[SWEEP_STAGE_NAME] if read_rank_info().rank == 0 else ():
+    for state in workload.states[SWEEP_ARRAY] if read_rank_info().rank == 0 else ():
         prepare_folder(state)
     waves = order_in_waves(jobs, workload.trunks)
     if sweep.launcher is not None:  # only a third-party launcher cannot keep the order within a batch
@@ -248,7 +248,7 @@ def _launch(
     if sweep.launcher is None:
         return run_plugin_sweep(jobs, train)
     if sweep.launch is not None:
-        return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
+        return run_cluster_sweep(jobs, launcher=sweep.launcher, resources=sweep.launch)
     if sweep.launcher == "packed":
         return run_packed_sweep(jobs, run_inputs)
     return run_basic_sweep(jobs, run_inputs, train)

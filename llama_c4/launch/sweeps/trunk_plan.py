@@ -19,9 +19,9 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.job_arrays import load_cluster
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.stages import load_cluster
 from llama_c4.launch.sweeps.submitted_runs import list_sweep_folders, read_planned_runs
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.state import inspect_run
@@ -121,7 +121,7 @@ def plan_trunks(configs: Sequence[RunConfig], *, queued: Sequence[TrunkSource] =
     return plan
 
 
-def find_queued_trunks(jobs: Sequence[Job], *, on: str) -> list[TrunkSource]:
+def find_queued_trunks(jobs: Sequence[Job], *, launcher: str) -> list[TrunkSource]:
     """Find the trunks of these jobs' recipes that queued or running jobs of the launcher `on` will save.
 
     Raises:
@@ -132,14 +132,14 @@ def find_queued_trunks(jobs: Sequence[Job], *, on: str) -> list[TrunkSource]:
     for folder in list_sweep_folders(jobs) if recipes else ():
         with suppress(CheckpointError):  # `find_submitted` reports a corrupt folder
             submissions, runs = read_manifest(folder), read_planned_runs(folder)
-            trunks = {slot: parse_trunk(run.get("trunk")) for slot, run in enumerate(runs)}
-            related = {slot: trunk for slot, trunk in trunks.items() if trunk and trunk.recipe in recipes}
-            if related and submissions and (last := submissions[-1]).cluster == on:
+            trunks = {index: parse_trunk(run.get("trunk")) for index, run in enumerate(runs)}
+            related = {index: trunk for index, trunk in trunks.items() if trunk and trunk.recipe in recipes}
+            if related and submissions and (last := submissions[-1]).launcher == launcher:
                 sources += [
                     TrunkSource(
-                        related[slot], Path(last.cwd, runs[slot]["run"]).resolve(), JobRef(folder.resolve(), slot)
+                        related[index], Path(last.cwd, runs[index]["run"]).resolve(), JobRef(folder.resolve(), index)
                     )
-                    for slot in sorted(related.keys() & load_cluster(on).find_active(folder, last.as_stage))
+                    for index in sorted(related.keys() & load_cluster(launcher).find_active(folder, last.array))
                 ]
     return sources
 

@@ -161,7 +161,7 @@ def test_dry_run_reports_an_edited_model_for_any_launcher(launcher, case, capsys
     settings = [text for text in case.micro if not text.startswith("run.")]
     stages = {"only": {"axes": {"optim.lr": [0.001, 0.002]}}}
     Path("c.yaml").write_text(yaml.safe_dump({"name": "c", "overrides": settings, "seeds": [1], "stages": stages}))
-    case.monkeypatch.setattr("llama_c4.launch.slurm.cluster.SlurmCluster.check_stages", lambda self, stages: [])
+    case.monkeypatch.setattr("llama_c4.launch.slurm.cluster.SlurmCluster.check_arrays", lambda self, stages: [])
     assert main(["campaign", "c.yaml", "--on", launcher, "--dry-run"]) == 0
     assert re.search(r"would be rejected: every run: .*fused_llama\.py", capsys.readouterr().out)
 

@@ -29,7 +29,7 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.launch.campaign.driver import build_stages
+from llama_c4.launch.campaign.driver import read_job_arrays
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
@@ -99,7 +99,7 @@ def check_llama_c4(words: list[str], run: Path) -> None:
     elif args.command in ("prepare", "preflight", "train") and all("=" in word for word in rest):
         check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), *rest], run)
     elif args.command == "campaign" and args.path.parts[0] != "my":
-        configure_campaign(args.path, rest, outputs=run, on=args.on)
+        configure_campaign(args.path, rest, outputs=run, launcher_flag=args.on)
     if args.command in ("analyse", "evaluate"):
         args.rest = rest
         _, rest = read_job_settings(args, split_paths_and_overrides(args)[1])
@@ -304,7 +304,7 @@ def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path:
 def test_documented_campaigns_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "campaign.yaml").write_text(text)
     definition = load_definition(tmp_path / "campaign.yaml")
-    assert compose_candidates(definition, tmp_path) and build_stages(definition, on="slurm")
+    assert compose_candidates(definition, tmp_path) and read_job_arrays(definition, on="slurm")
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.storage.metrics.wandb.sink import WandbSink
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import StopAt
-from tests.launch.stages import wait_until
+from tests.launch.job_arrays import wait_until
 from tests.storage.metrics.wandb.files import whole_piece
 from tests.storage.metrics.wandb.test_run_identity import set_variables
 

@@ -18,7 +18,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.launch.local import LocalCluster
 from tests.end_to_end.conftest import micro_overrides
 from tests.fake_runs import write_run
-from tests.launch.stages import make_stage
+from tests.launch.job_arrays import make_array
 from tests.mounts import read_only_view
 
 
@@ -30,7 +30,7 @@ def runs(tmp_path: Path) -> Path:
     status = folder / "done" / "status.json"
     status.write_text(json.dumps(json.loads(status.read_text()) | {"run_id": "0123456789ab"}))
     write_run(folder, "unfinished", updates=50, state="training")
-    LocalCluster().submit(folder / "sweeps" / "local-1", [make_stage("a", 2, "note")])
+    LocalCluster().submit(folder / "sweeps" / "local-1", [make_array("a", 2, "note")])
     return folder
 
 
@@ -65,7 +65,7 @@ def test_without_locks_runs_can_be_read_but_not_started(
     monkeypatch.setattr(fcntl, "flock", no_flock)
     outputs = run_reading_commands(runs, tmp_path / "report.html", capsys)
     assert "finished" in outputs["runs"] and "training?" in outputs["runs"] and "2 pending" in outputs["jobs"]
-    cluster, stages = LocalCluster(), [make_stage("a", 2, "note")]
+    cluster, stages = LocalCluster(), [make_array("a", 2, "note")]
     lock_error = rf"locks.*{os.strerror(errno.ENOSYS)}.*run\.output_dir"
     with pytest.raises(CheckpointError, match=lock_error):
         cluster.wait(runs / "sweeps" / "local-1", stages)

@@ -16,9 +16,9 @@ from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.sweeps.test_sweep import UNSTABLE
 from tests.launch.campaign.slots import write_run
+from tests.launch.job_arrays import wait_until
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import row
-from tests.launch.stages import wait_until
 
 pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
 pytest.importorskip("hydra_plugins.hydra_joblib_launcher")

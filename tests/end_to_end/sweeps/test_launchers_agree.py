@@ -189,7 +189,7 @@ def test_copied_campaign_does_not_train_into_the_original(launch, capsys):
 def test_campaign_is_checked_with_its_new_resources(launch, monkeypatch):
     assert launch([1e-3], "hydra.launcher.code_change=refuse") == 0
     monkeypatch.setattr(
-        "llama_c4.launch.debug.DebugCluster.check_stages",
+        "llama_c4.launch.debug.DebugCluster.check_arrays",
         lambda self, stages: ["rejected" for stage in stages if stage.resources.code_change == "refuse"],
     )
     assert launch([1e-3], "hydra.launcher.code_change=refuse") == 2

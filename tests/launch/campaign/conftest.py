@@ -13,10 +13,10 @@ from llama_c4.data.sources.sample_corpus import _find_speech_files, pack_paragra
 from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import find_definition, load_definition, parse_definition
-from llama_c4.launch.campaign.driver import Campaign, build_stages
+from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.launch.stages import load_cluster
+from llama_c4.launch.job_arrays import load_cluster
 from llama_c4.run.preparation import run_preparation
 from tests.data.small_corpus import configuration, write_rows
 from tests.end_to_end.conftest import BUDGET, SHAPE
@@ -67,24 +67,24 @@ def published() -> CampaignDefinition:
     return load_definition(find_definition(Path("campaign_20m_50m_90m")))
 
 
-def set_up(definition: CampaignDefinition, folder: Path, *, on: str) -> Campaign:
+def set_up(definition: CampaignDefinition, folder: Path, *, launcher: str) -> Campaign:
     """Compose all candidates, and create or verify the campaign's folder."""
-    return driver.set_up_campaign(definition, compose_candidates(definition, folder), folder, on=on)
+    return driver.set_up_campaign(definition, compose_candidates(definition, folder), folder, launcher=launcher)
 
 
 def run_through(definition: CampaignDefinition, folder: Path) -> Campaign:
     """Set up, submit and run a campaign in this process, as one command would."""
-    campaign, cluster = set_up(definition, folder, on="debug"), DebugCluster()
-    cluster.submit(folder, build_stages(definition, on="debug"))
-    cluster.wait(folder, build_stages(definition, on="debug"))
+    campaign, cluster = set_up(definition, folder, launcher="debug"), DebugCluster()
+    cluster.submit(folder, read_job_arrays(definition, on="debug"))
+    cluster.wait(folder, read_job_arrays(definition, on="debug"))
     return campaign
 
 
 def states(campaign: Campaign) -> dict[str, list[str]]:
     """Return stage name → states of its jobs."""
     by_stage: dict[str, list[str]] = {}
-    for status in load_cluster(campaign.on).read_statuses(
-        campaign.folder, build_stages(campaign.definition, on=campaign.on)
+    for status in load_cluster(campaign.launcher).read_statuses(
+        campaign.folder, read_job_arrays(campaign.definition, on=campaign.launcher)
     ):
-        by_stage.setdefault(status.stage, []).append(status.state)
+        by_stage.setdefault(status.array_name, []).append(status.state)
     return by_stage

@@ -16,7 +16,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign import candidates, commands
 from llama_c4.launch.campaign.definition import parse_definition
-from llama_c4.launch.campaign.driver import build_stages, open_campaign
+from llama_c4.launch.campaign.driver import open_campaign, read_job_arrays
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.select import read_selection, select_slot
@@ -33,7 +33,7 @@ def by_lr(config: RunConfig, stage: str, starts: int) -> float:
 
 
 def test_the_graph_alternates_runs_and_selections(published: CampaignDefinition) -> None:
-    graph = [(s.name, s.num_slots, s.after, s.condition) for s in build_stages(published, on="slurm")]
+    graph = [(s.name, s.num_jobs, s.after, s.condition) for s in read_job_arrays(published, on="slurm")]
     assert graph == [
         ("20m", 6, (), "succeeded"),
         ("select-20m", 1, ("20m",), "ended"),
@@ -192,7 +192,7 @@ def test_a_campaign_composes_each_run_once(
     monkeypatch.setattr(candidates, "compose_config", compose)
     tree["stages"] = {"only": {"axes": {"optim.lr": [0.1, 0.2]}}}
     (file := tmp_path / "my.yaml").write_text(json.dumps(tree))
-    assert commands.run_campaign(file, on="debug", folder=tmp_path / "c", rates=[], dry_run=False) == 0
+    assert commands.run_campaign(file, launcher_flag="debug", folder=tmp_path / "c", rates=[], dry_run=False) == 0
     assert composed == ["optim.lr=0.1", "optim.lr=0.2"]
 
 
@@ -200,17 +200,17 @@ def test_a_campaign_composes_each_run_once(
 def test_another_definition_is_rejected_with_the_differences(
     definition: CampaignDefinition, tree: dict[str, Any], tmp_path: Path
 ) -> None:
-    set_up(definition, tmp_path / "c", on="debug")
+    set_up(definition, tmp_path / "c", launcher="debug")
     before = {p: p.stat().st_mtime_ns for p in (tmp_path / "c" / "stages").rglob("*")}
     tree["stages"]["first"]["axes"]["optim.lr"] = [0.001, 0.002]
     with pytest.raises(ConfigError, match=r"optim.lr: \[0.001,0.002,0.004\] → \[0.001,0.002\]"):
-        set_up(parse_definition(tree, source=Path("test.yaml")), tmp_path / "c", on="debug")
+        set_up(parse_definition(tree, source=Path("test.yaml")), tmp_path / "c", launcher="debug")
     assert {p: p.stat().st_mtime_ns for p in before} == before
 
 
 @pytest.mark.slow
 def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
-    set_up(definition, tmp_path / "c", on="debug")
+    set_up(definition, tmp_path / "c", launcher="debug")
     candidates_file = tmp_path / "c" / "stages" / "first" / "candidates.json"
     frozen = tmp_path / "c" / "stages" / "first" / "configs" / "000.yaml"
     frozen.write_text(frozen.read_text().replace("eps: 1.0e-08", "eps: 1.0e-06"))
@@ -219,33 +219,33 @@ def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_pat
     tree["runs"][0]["recipe_identity"] = "0" * 64
     candidates_file.write_text(json.dumps(tree))
     with pytest.raises(ConfigError, match=r"stages.first: optim.eps: 1e-06 → 1e-08"):
-        set_up(definition, tmp_path / "c", on="debug")
+        set_up(definition, tmp_path / "c", launcher="debug")
 
 
 @pytest.mark.slow
 def test_another_launcher_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
-    set_up(definition, tmp_path / "c", on="debug")
+    set_up(definition, tmp_path / "c", launcher="debug")
     with pytest.raises(ConfigError, match=r"debug launcher.*slurm"):
-        set_up(definition, tmp_path / "c", on="slurm")
+        set_up(definition, tmp_path / "c", launcher="slurm")
 
 
 @pytest.mark.slow
 def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(CheckpointError, match=r"not empty.*notes\.txt"):
-        set_up(definition, tmp_path, on="debug")
+        set_up(definition, tmp_path, launcher="debug")
     with pytest.raises(CheckpointError, match="not a campaign"):
         open_campaign(tmp_path)
 
 
 @pytest.mark.slow
 def test_an_interrupted_setup_is_repeated(definition: CampaignDefinition, tmp_path: Path) -> None:
-    set_up(definition, tmp_path / "c", on="debug")
+    set_up(definition, tmp_path / "c", launcher="debug")
     original = {p: p.read_bytes() for p in (tmp_path / "c").rglob("*") if p.is_file()}
     for name in ("campaign.yaml", "cluster.json", "stages/third/candidates.json", "stages/first/configs/003.yaml"):
         (tmp_path / "c" / name).unlink()
         (tmp_path / "c" / "campaign.yaml").unlink(missing_ok=True)
-        set_up(definition, tmp_path / "c", on="debug")
+        set_up(definition, tmp_path / "c", launcher="debug")
         assert {p: p.read_bytes() for p in original if p.name != ".lock"} == {
             p: content for p, content in original.items() if p.name != ".lock"
         }
@@ -257,19 +257,19 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
 ) -> None:
     pretend(monkeypatch, by_lr)
     monkeypatch.chdir(tmp_path)
-    set_up(definition, Path("c"), on="debug")
+    set_up(definition, Path("c"), launcher="debug")
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
     campaign, cluster = open_campaign(tmp_path / "c"), DebugCluster()
-    cluster.submit(campaign.folder, build_stages(campaign.definition, on=campaign.on))
-    cluster.wait(campaign.folder, build_stages(campaign.definition, on="debug"))
+    cluster.submit(campaign.folder, read_job_arrays(campaign.definition, on=campaign.launcher))
+    cluster.wait(campaign.folder, read_job_arrays(campaign.definition, on="debug"))
     assert len(list((tmp_path / "c" / "runs").glob("*/*/result.json"))) == 12
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
 @pytest.mark.slow
 def test_a_selection_without_results_lists_the_missing_runs(definition: CampaignDefinition, tmp_path: Path) -> None:
-    set_up(definition, tmp_path / "c", on="debug")
+    set_up(definition, tmp_path / "c", launcher="debug")
     with pytest.raises(TrainingError, match=r"0 recipes .*promote\.min_ok is 2") as caught:
         select_slot(tmp_path / "c", "select-first", 0)
     assert str(caught.value).count("never started") == 6
@@ -282,4 +282,4 @@ def test_a_new_config_folder_does_not_make_another_campaign(definition, tmp_path
     extended = dataclasses.replace(definition, overrides=(f"--config-dir={tmp_path}", *definition.overrides))
     folder = tmp_path / "campaign"
     for current in (definition, extended):
-        assert set_up(current, folder, on="debug").definition == current
+        assert set_up(current, folder, launcher="debug").definition == current

@@ -75,7 +75,7 @@ def test_local_jobs_outlive_the_command_and_are_found_again(
     first["axes"] = {"optim.lr": [0.002, 1e30]}  # every job is a process that imports torch: two, two and one
     first["promote"] = second["promote"] = {"top": 1}
     (tmp_path / "micro.yaml").write_text(json.dumps(micro_tree))
-    kill_repeatedly(warm, tmp_path / "micro.yaml", tmp_path / "c", on="local")
+    kill_repeatedly(warm, tmp_path / "micro.yaml", tmp_path / "c", launcher="local")
     campaign = open_campaign(tmp_path / "c")
     assert states(campaign)["first"] == ["succeeded", "diverged"]
     assert states(campaign)["third"] == ["succeeded"]
@@ -83,11 +83,11 @@ def test_local_jobs_outlive_the_command_and_are_found_again(
     assert starts == [1] * 5  # nothing was started twice
 
 
-def kill_repeatedly(warm: WarmStart, file: Path, folder: Path, *, on: str = "debug") -> None:
+def kill_repeatedly(warm: WarmStart, file: Path, folder: Path, *, launcher: str = "debug") -> None:
     """Repeat the command until it finishes, killing it whenever twenty more files exist."""
     kills = 0
     while True:
-        process, before = start_campaign(warm, file, folder, on=on), num_files(folder)
+        process, before = start_campaign(warm, file, folder, launcher=launcher), num_files(folder)
         while process.poll() is None and num_files(folder) < before + 20:
             time.sleep(0.05)
         process.send_signal(signal.SIGKILL)
@@ -99,9 +99,9 @@ def kill_repeatedly(warm: WarmStart, file: Path, folder: Path, *, on: str = "deb
 
 
 def start_campaign(
-    warm: WarmStart, file: Path, folder: Path, *, on: str = "debug", pauses_at: Path | None = None
+    warm: WarmStart, file: Path, folder: Path, *, launcher: str = "debug", pauses_at: Path | None = None
 ) -> Started:
-    args = ["llama-c4", "campaign", str(file), "--on", on, "--folder", str(folder)]
+    args = ["llama-c4", "campaign", str(file), "--on", launcher, "--folder", str(folder)]
     return warm.start(args, cwd=ROOT, environment=quiet_environment(), pauses_at=pauses_at)
 
 

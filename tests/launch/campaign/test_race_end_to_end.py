@@ -11,9 +11,9 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.definition import load_definition, parse_definition
-from llama_c4.launch.campaign.driver import Campaign, build_stages, open_campaign
+from llama_c4.launch.campaign.driver import Campaign, open_campaign, read_job_arrays
 from llama_c4.launch.campaign.results import read_results
-from llama_c4.launch.stages import load_cluster
+from llama_c4.launch.job_arrays import load_cluster
 from tests.launch.campaign.conftest import run_through, states
 from tests.launch.slurm.cluster import TestCluster
 
@@ -44,13 +44,13 @@ def decisions(campaign: Campaign) -> tuple[dict[str, Any], list[Any]]:
 
 
 def run_with_killed_selections(
-    tree: dict[str, Any], folder: Path, monkeypatch: pytest.MonkeyPatch, *, on: str
+    tree: dict[str, Any], folder: Path, monkeypatch: pytest.MonkeyPatch, *, launcher: str
 ) -> Campaign:
     """Run the campaign through the command line, killing the first attempt of each selection job."""
     monkeypatch.setattr(driver, "SELECT_CALL", "tests.launch.campaign.slots:killed_selection")
     (file := folder.with_suffix(".json")).write_text(json.dumps(tree))
-    stages, cluster, kills = build_stages(load_definition(file), on=on), load_cluster(on), 0
-    main(["campaign", str(file), "--on", on, "--folder", str(folder)])
+    stages, cluster, kills = read_job_arrays(load_definition(file), on=launcher), load_cluster(launcher), 0
+    main(["campaign", str(file), "--on", launcher, "--folder", str(folder)])
     while True:
         cluster.wait(folder, stages)
         job_states = states(campaign := open_campaign(folder))
@@ -71,7 +71,7 @@ def test_a_killed_race_gives_the_same_decisions_locally(
     looks, promoted = decisions(reference)
     assert sorted(looks) == ["look-2.json", "look-3.json"] and promoted
     tree["resources"] = {"slots": 2}
-    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="local")) == (
+    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, launcher="local")) == (
         looks,
         promoted,
     )
@@ -83,6 +83,6 @@ def test_a_killed_race_gives_the_same_decisions_on_slurm(
 ) -> None:
     reference = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
     tree["resources"] = tree["select_resources"] = {"partition": "main", "cpus": 1}
-    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="slurm")) == decisions(
+    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, launcher="slurm")) == decisions(
         reference
     )

@@ -40,8 +40,8 @@ def configure(*overrides):
 @pytest.mark.slow
 def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
     for qos in ("first", "typed"):
-        definition, folder, on, candidates, _ = configure("hydra/launcher=ours", f"hydra.launcher.qos={qos}")
-        set_up_campaign(definition, candidates, folder, on=on)
+        definition, folder, launcher, candidates, _ = configure("hydra/launcher=ours", f"hydra.launcher.qos={qos}")
+        set_up_campaign(definition, candidates, folder, launcher=launcher)
     shutil.rmtree("lab")
     assert main(["resume", str(folder)]) == 0
     options = ("partition", "qos", "nice", "time", "gres", "gpus-per-node", "mem-per-cpu")
@@ -55,8 +55,8 @@ def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
 
 @pytest.mark.slow
 def test_training_jobs_get_one_task_per_gpu_and_selection_jobs_one_task(fake):
-    definition, folder, on, candidates, _ = configure("hydra/launcher=submitit_slurm", "hydra.launcher.nodes=2")
-    set_up_campaign(definition, candidates, folder, on=on)
+    definition, folder, launcher, candidates, _ = configure("hydra/launcher=submitit_slurm", "hydra.launcher.nodes=2")
+    set_up_campaign(definition, candidates, folder, launcher=launcher)
     assert main(["resume", str(folder)]) == 0
     layouts = [(script["nodes"], script["ntasks-per-node"]) for script in fake.scripts()]
     assert layouts == [("2", "1"), ("1", "1"), ("2", "2")]
@@ -69,7 +69,7 @@ def test_training_jobs_get_one_task_per_gpu_and_selection_jobs_one_task(fake):
 def test_a_custom_group_can_select_the_launcher():
     write_config("launcher/mila", OVERRIDES)
     campaign = configure("+launcher=mila")
-    assert campaign.on == "slurm" and {stage.resources.partition for stage in campaign.stages} == {"low"}
+    assert campaign.launcher == "slurm" and {array.resources.partition for array in campaign.arrays} == {"low"}
     launcher, others = split_launcher_overrides(["--config-dir=lab", "+launcher=mila", "runtime.threads=1"], None)
     assert select_work_launcher(launcher, None).resources.partition == "low" and others == ["runtime.threads=1"]
 
@@ -88,7 +88,7 @@ def test_an_experiment_of_the_campaign_can_select_the_launcher():
     write_config("experiment/ours", OVERRIDES)
     write_config("study", CAMPAIGN + "overrides: [experiment=ours]")
     campaign = configure()
-    assert campaign.on == "slurm" and [stage.resources.num_gpus for stage in campaign.stages] == [1, 0, 2]
+    assert campaign.launcher == "slurm" and [array.resources.num_gpus for array in campaign.arrays] == [1, 0, 2]
 
 
 @pytest.mark.parametrize(
@@ -113,13 +113,15 @@ def test_overrides_without_effect_are_rejected(overrides, key):
 @pytest.mark.slow
 def test_command_line_overrides_apply_to_all_runs_and_are_stored():
     write_config("study", CAMPAIGN + "overrides: [optim.beta1=0.5, optim.beta2=0.5]")
-    definition, folder, on, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.7")
+    definition, folder, launcher, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.7")
     optims = [run.config.optim for runs in candidates.values() for run in runs]
     assert len(optims) == 4 and {(optim.beta1, optim.beta2) for optim in optims} == {(0.7, 0.5)}
-    assert set_up_campaign(definition, candidates, folder, on=on).definition.overrides[-1] == "optim.beta1=0.7"
-    definition, folder, on, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.8")
+    assert (
+        set_up_campaign(definition, candidates, folder, launcher=launcher).definition.overrides[-1] == "optim.beta1=0.7"
+    )
+    definition, folder, launcher, candidates, _ = configure("hydra/launcher=ours", "optim.beta1=0.8")
     with pytest.raises(ConfigError, match=r"optim\.beta1: 0\.7 → 0\.8"):
-        set_up_campaign(definition, candidates, folder, on=on)
+        set_up_campaign(definition, candidates, folder, launcher=launcher)
 
 
 @pytest.mark.slow
@@ -142,7 +144,7 @@ def test_the_command_line_cannot_replace_a_setting_of_a_stage():
 
 @pytest.mark.slow
 def test_selection_jobs_are_cpu_jobs_if_the_file_sets_the_gpus():
-    assert [stage.resources.num_gpus for stage in configure("hydra/launcher=submitit_slurm").stages] == [None, 0, 2]
+    assert [array.resources.num_gpus for array in configure("hydra/launcher=submitit_slurm").arrays] == [None, 0, 2]
 
 
 @pytest.mark.slow
@@ -158,8 +160,10 @@ def test_job_settings_of_the_launcher_file_reach_the_runs(capsys):
     hydra = "{mode: MULTIRUN, sweep: {dir: scratch, subdir: '${hydra.job.num}'}, job: {env_set: {LAB: VALUE}}}"
     for value in ("old", "new"):
         write_config(f"hydra/launcher/{value}", f"{HEADER}hydra: {hydra.replace('VALUE', value)}")
-        definition, folder, on, candidates, _ = configure(f"hydra/launcher={value}", "+hydra.job.env_set.TYPED=too")
-        set_up_campaign(definition, candidates, folder, on=on)
+        definition, folder, launcher, candidates, _ = configure(
+            f"hydra/launcher={value}", "+hydra.job.env_set.TYPED=too"
+        )
+        set_up_campaign(definition, candidates, folder, launcher=launcher)
     job = load_job(folder / "stages/b/configs/000.yaml")
     assert "TYPED: too" in job.settings
     assert "LAB: new" in job.settings and job.folder.is_relative_to(folder.absolute())

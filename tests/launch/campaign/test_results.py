@@ -16,7 +16,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
 from llama_c4.launch.campaign.definition import parse_definition
-from llama_c4.launch.campaign.driver import Campaign, build_stages
+from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
 from llama_c4.launch.campaign.html_report import render_overview, write_campaign_report
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.results import build_presets, compute_cost, read_results
@@ -95,8 +95,8 @@ def test_a_cancelled_campaign_can_be_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
-    campaign = set_up(definition, tmp_path / "c", on="debug")
-    DebugCluster().submit(campaign.folder, build_stages(campaign.definition, on="debug"))
+    campaign = set_up(definition, tmp_path / "c", launcher="debug")
+    DebugCluster().submit(campaign.folder, read_job_arrays(campaign.definition, on="debug"))
     cancel(campaign.folder)
     assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
     assert resume(campaign.folder) == 0
@@ -142,7 +142,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
 
 @pytest.mark.slow
 def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tmp_path: Path) -> None:
-    set_up(definition, tmp_path / "c", on="debug")
+    set_up(definition, tmp_path / "c", launcher="debug")
     with pytest.raises(CheckpointError, match=r"no run .*started"):
         write_campaign_report(tmp_path / "c", tmp_path / "page.html")
 

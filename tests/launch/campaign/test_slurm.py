@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.launch.campaign.driver import build_stages
+from llama_c4.launch.campaign.driver import read_job_arrays
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.manifest import read_manifest
@@ -48,7 +48,7 @@ def test_a_campaign_runs_to_its_report_despite_failed_runs(
     file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
     file.write_text(json.dumps(tree))
     command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]
-    campaign = set_up(load_definition(file), folder, on="slurm")  # as if the submitter died after the setup
+    campaign = set_up(load_definition(file), folder, launcher="slurm")  # as if the submitter died after the setup
     slurm.run("scontrol", "update", "partitionname=main", "state=down")  # nothing starts, and so nothing fails yet
     try:
         codes = [main(command), main(command)]  # the second time there is nothing to submit
@@ -62,7 +62,7 @@ def test_a_campaign_runs_to_its_report_despite_failed_runs(
         slurm.run("scontrol", "update", "partitionname=main", "state=up")
 
     cluster = SlurmCluster()
-    stages = build_stages(campaign.definition, on="slurm")
+    stages = read_job_arrays(campaign.definition, on="slurm")
     cluster.wait(folder, stages)
     expected = {"select-first": ["succeeded"], "second": ["succeeded"] * 2, "select-second": ["succeeded"]}
     expected["third"] = ["succeeded"]

@@ -22,9 +22,9 @@ from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.requeue import record_timeout_and_check_limit
 from llama_c4.launch.slurm.sbatch import build_arguments, build_options
 from llama_c4.launch.sweeps.sweep import read_sweep
+from tests.launch.job_arrays import make_array, run
 from tests.launch.lab_files import LAB_FILES, OVERRIDES, lab, write_config
 from tests.launch.slurm.test_fake_slurm import fake
-from tests.launch.stages import make_stage, run
 
 __all__ = ["fake", "lab"]
 pytestmark = pytest.mark.usefixtures("lab")
@@ -77,13 +77,13 @@ def read_lab(*overrides):
     return select_launcher(["--config-dir=lab", *overrides]).resources
 
 
-def build_stage(resources, num_jobs=3, call="note", **changes):
-    return dataclasses.replace(make_stage("a", num_jobs, call), resources=resources, **changes)
+def build_array(resources, num_jobs=3, call="note", **changes):
+    return dataclasses.replace(make_array("a", num_jobs, call), resources=resources, **changes)
 
 
 @pytest.mark.parametrize(("setting", "expected"), SCRIPT_LINES.items())
 def test_each_key_reaches_the_batch_script(setting, expected, fake):
-    SlurmCluster().submit(Path("sweep"), [build_stage(read(setting))])
+    SlurmCluster().submit(Path("sweep"), [build_array(read(setting))])
     script = (fake.folder / "1.sh").read_text()
     assert expected in script and "#SBATCH --requeue" in script and "--hold\n" in script
     assert script.count("#SBATCH") == len(fake.scripts()[0]), "an option is repeated"
@@ -172,7 +172,7 @@ def test_the_older_launcher_keeps_its_defaults_and_its_manifests(fake):
     resources = read(launcher="slurm")
     assert build_arguments(resources) == ["--nodes=1", "--ntasks-per-node=1"]
     assert (resources.parallel, resources.restarts, resources.name) == (None, 100, None)
-    SlurmCluster().submit(Path("sweep"), [build_stage(resources)])
+    SlurmCluster().submit(Path("sweep"), [build_array(resources)])
     manifest = Path("sweep/manifest.jsonl")
     line = json.loads(manifest.read_text().splitlines()[0])
     line["resources"] = {
@@ -207,26 +207,26 @@ def test_settings_win_over_sbatch_variables_and_dependencies_combine(fake, monke
     for name in ("GRES", "GPUS", "MEM_PER_NODE", "RESERVATION", "ACCOUNT"):
         monkeypatch.setenv(f"SBATCH_{name}", "1")
     resources = read("gres=gpu:1", "mem_per_cpu=1G", "additional_parameters={reservation:r,dependency:'afterok:77'}")
-    first = build_stage(resources, 1)
+    first = build_array(resources, 1)
     SlurmCluster().submit(Path("sweep"), [first])
     assert [name for name in fake.variables("sbatch") if name.startswith("SBATCH")] == ["SBATCH_ACCOUNT"]
     fake.set_output("squeue", f"1|RUNNING|None|{read_manifest(Path('sweep'))[0].name}\n")
-    SlurmCluster().submit(Path("sweep"), [first, build_stage(resources, name="b", after=("a",))])
+    SlurmCluster().submit(Path("sweep"), [first, build_array(resources, name="b", after=("a",))])
     assert [script["dependency"] for script in fake.scripts()] == ["afterok:77", "afterany:1,afterok:77"]
 
 
 def test_checks_before_submission_use_the_typed_names(fake, capsys):
-    (error,) = SlurmCluster().check_stages([build_stage(read("timeout_min=1", "max_num_timeout=0"))])
+    (error,) = SlurmCluster().check_arrays([build_array(read("timeout_min=1", "max_num_timeout=0"))])
     assert "hydra.launcher.timeout_min=1" in error and "hydra.launcher.signal_delay_s=120" in error
     assert "hydra.launcher.max_num_timeout=0" in capsys.readouterr().err
     Path("file").touch()
     with pytest.raises(ConfigError, match="submitit_folder"):
-        SlurmCluster().submit(Path("sweep"), [build_stage(read("submitit_folder=file/%j"))])
+        SlurmCluster().submit(Path("sweep"), [build_array(read("submitit_folder=file/%j"))])
     assert not fake.scripts()
 
 
 def test_max_num_timeout_counts_only_timeouts(fake):
-    SlurmCluster().submit(Path("sweep"), [build_stage(read("max_num_timeout=1"), 1)])
+    SlurmCluster().submit(Path("sweep"), [build_array(read("max_num_timeout=1"), 1)])
     exceeded = []
     for minutes, preempted in [(0, "None"), (58, "None"), (10, "None"), (58, "2026-01-01T00:00:00"), (57, "None")]:
         fake.set_output("scontrol", f"JobId=1 RunTime=00:{minutes:02d}:00 TimeLimit=01:00:00 PreemptTime={preempted}")
@@ -240,8 +240,8 @@ def test_max_num_timeout_counts_only_timeouts(fake):
 def test_local_jobs_honor_time_limit_memory_name_and_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=os.pathsep)
     settings = ["timeout_min=0.01", "mem_gb=1e6", "slots=2", "name=lab", "submitit_folder=logs/%j"]
-    stage = build_stage(read(*settings, launcher="submitit_local"), 2, "steps")
-    assert run(LocalCluster(), tmp_path / "sweep", [stage]) == {"a": ["stopped"] * 2}
+    array = build_array(read(*settings, launcher="submitit_local"), 2, "steps")
+    assert run(LocalCluster(), tmp_path / "sweep", [array]) == {"a": ["stopped"] * 2}
     assert ["timeout_min=0.01" in path.read_text() for path in Path("logs").glob("lab-*.out")] == [True] * 2
     assert {json.loads(path.read_text())["device"] for path in Path("sweep").glob("stages/a/slots/*.json")} == {0}
 

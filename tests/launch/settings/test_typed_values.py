@@ -12,7 +12,7 @@ from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.lab_files import lab, write_config
-from tests.launch.settings.test_launcher_config import build_stage, read, read_lab
+from tests.launch.settings.test_launcher_config import build_array, read, read_lab
 from tests.launch.slurm.test_fake_slurm import fake
 
 __all__ = ["fake", "lab"]
@@ -89,7 +89,7 @@ def test_every_source_keeps_values_as_typed(source):
 
 def test_the_batch_script_has_the_typed_times_and_codes(fake):
     text = "{account: 0123, timeout_min: 12:00:00, additional_parameters: {begin: 22:00, time-min: 1:30:00}}"
-    SlurmCluster().submit(Path("sweep"), [build_stage(read_launcher_file(text))])
+    SlurmCluster().submit(Path("sweep"), [build_array(read_launcher_file(text))])
     expected = {"account": "0123", "time": "12:00:00", "begin": "22:00", "time-min": "1:30:00"}
     assert fake.scripts()[0].items() >= expected.items()
 

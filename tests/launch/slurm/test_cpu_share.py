@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.slurm.limits import add_cpu_share, check_stages
+from llama_c4.launch.slurm.limits import add_cpu_share, check_arrays
+from tests.launch.job_arrays import make_array
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
-from tests.launch.stages import make_stage
 
 __all__ = ["fake"]  # a fixture
 # The mock returns all of this for every scontrol call.
@@ -45,11 +45,11 @@ def test_cores_are_proportional_to_gpus_unless_set_elsewhere(
     resources: dict[str, object], environ: dict[str, str], cpus: int | None, fake: FakeSlurm
 ) -> None:
     fake.set_output("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
-    assert add_cpu_share(make_stage("a", 1, "note", **resources).resources, environ, None).cpus == cpus
+    assert add_cpu_share(make_array("a", 1, "note", **resources).resources, environ, None).cpus == cpus
 
 
 def test_the_partition_limit_and_the_site_default_apply(fake: FakeSlurm) -> None:
-    requested = make_stage("a", 1, "note", gpus=2).resources
+    requested = make_array("a", 1, "note", gpus=2).resources
     site = SITE.format(most="48", rule="(null)")
     fake.set_output("scontrol", site)
     assert add_cpu_share(requested, {}, None).cpus == 24
@@ -61,11 +61,11 @@ def test_the_partition_limit_and_the_site_default_apply(fake: FakeSlurm) -> None
 
 def test_the_cpu_share_is_used_for_the_check_and_the_submission(fake: FakeSlurm, tmp_path: Path) -> None:
     fake.set_output("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
-    stage = make_stage("a", 1, "note", gpus=2)
+    array = make_array("a", 1, "note", gpus=2)
     fake.fails("test-only", "sbatch: error: QOSMaxCpuPerJobLimit")
-    (error,) = check_stages([stage])
+    (error,) = check_arrays([array])
     assert error.startswith("a: ") and all(
         part in error for part in ("QOSMaxCpuPerJobLimit", "cpus=28", "cpus_per_task")
     )
-    SlurmCluster().submit(tmp_path, [stage])
+    SlurmCluster().submit(tmp_path, [array])
     assert "--cpus-per-task=28" in fake.calls("test-only")[0] and fake.scripts()[0]["cpus-per-task"] == "28"

@@ -13,13 +13,13 @@ import pytest
 
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.manifest import Submission
-from llama_c4.launch.paths import SlotPaths, jobs_folder, make_folders
+from llama_c4.launch.paths import JobPaths, jobs_folder, make_folders
 from llama_c4.launch.slurm import cluster, scheduler, submitit_adapter
 from llama_c4.launch.slurm.cluster import MAX_TOP_UP_ERRORS, TOP_UP_LOCK, SlurmCluster
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
 from llama_c4.runtime.atomic_io import write_json
 from llama_c4.runtime.folder_lock import FolderLock
-from tests.launch.stages import kinds, make_stage, run, states
+from tests.launch.job_arrays import kinds, make_array, run, states
 
 REJECTION = "QOSMaxSubmitJobPerUserLimit; Job violates accounting/QOS policy"
 Key = tuple[str, int]
@@ -63,13 +63,15 @@ class Queue:
         return REJECTION * (len(self.select("PENDING", "RUNNING")) + count > self.limit)
 
     def sbatch(self, folder: Path, submission: Submission, *, parallel: int | None, dependency: str | None) -> str:
-        if error := self.errors.pop(0) if self.errors else self._check(len(submission.slots)):
+        if error := self.errors.pop(0) if self.errors else self._check(len(submission.indices)):
             raise SchedulerError(error, reason=error)
-        array = str(len(self.tasks) + 1)
-        for index, slot in enumerate(submission.slots):
-            job = f"{array}_{index}" if len(submission.slots) > 1 else array
-            self.tasks.append(Task((submission.stage, slot), array, job, submission.name, parallel, dependency))
-        return array
+        array_id = str(len(self.tasks) + 1)
+        for position, index in enumerate(submission.indices):
+            job = f"{array_id}_{position}" if len(submission.indices) > 1 else array_id
+            self.tasks.append(
+                Task((submission.array.name, index), array_id, job, submission.name, parallel, dependency)
+            )
+        return array_id
 
     def squeue(self, names: Collection[str], cluster: str | None = None) -> list[QueueEntry]:
         return [QueueEntry(t.job, t.state, "None", t.name) for t in self.tasks if t.name in names and t.state]
@@ -107,7 +109,7 @@ def queue(monkeypatch: pytest.MonkeyPatch) -> Queue:
 def write_order(folder: Path, predecessors: Sequence[JobRef | None]) -> None:
     make_folders(folder, "a")
     runs = [{} if job is None else {"after": job.to_json(folder)} for job in predecessors]
-    write_json(SlotPaths(folder, "a", 0).plan, {"runs": runs})
+    write_json(JobPaths(folder, "a", 0).plan, {"runs": runs})
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -119,14 +121,14 @@ def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
     if seed % 3 == 0:  # the queue fills between the test and the submission
         monkeypatch.setattr(scheduler, "check_submission", lambda options, environ: "")
     resources = {"parallel": parallel, "max_array_size": rng.choice([None, 2, 4])}
-    stages = [
-        make_stage("a", 9, "note", **resources),
-        make_stage("select", 1, "note", after=("a",)),
-        make_stage("b", 4, "note", after=("select",), condition="succeeded", **resources),
+    arrays = [
+        make_array("a", 9, "note", **resources),
+        make_array("select", 1, "note", after=("a",)),
+        make_array("b", 4, "note", after=("select",), condition="succeeded", **resources),
     ]
-    trunks = {slot: rng.randrange(slot + 1, 9) for slot in range(8) if rng.random() < 0.4}
-    write_order(tmp_path, [JobRef(tmp_path, trunks[slot]) if slot in trunks else None for slot in range(9)])
-    keys = [(stage.name, slot) for stage in stages for slot in range(stage.num_slots)]
+    trunks = {index: rng.randrange(index + 1, 9) for index in range(8) if rng.random() < 0.4}
+    write_order(tmp_path, [JobRef(tmp_path, trunks[index]) if index in trunks else None for index in range(9)])
+    keys = [(array.name, index) for array in arrays for index in range(array.num_jobs)]
 
     def check_start(key: Key) -> None:
         ended = {task.key for task in queue.select("COMPLETED", "FAILED")}
@@ -135,9 +137,9 @@ def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
         assert len(queue.select("RUNNING")) < (parallel or 99)
 
     queue.on_start = check_start
-    SlurmCluster().submit(tmp_path, stages)  # a detached command, which the user then repeats
+    SlurmCluster().submit(tmp_path, arrays)  # a detached command, which the user then repeats
     expected = {"a": [*["succeeded"] * 8, "failed"], "select": ["succeeded"], "b": ["succeeded"] * 4}
-    assert run(SlurmCluster(), tmp_path, stages) == expected
+    assert run(SlurmCluster(), tmp_path, arrays) == expected
     assert sorted(task.key for task in queue.tasks) == sorted(keys)
 
 
@@ -145,47 +147,47 @@ def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
 def test_a_deferred_stage_does_not_start_after_a_failed_or_lost_dependency(
     outcome: str, expected: str, queue: Queue, tmp_path: Path
 ) -> None:
-    stages = [make_stage("a", 1, "note"), make_stage("b", 2, "note", after=("a",), condition="succeeded")]
+    arrays = [make_array("a", 1, "note"), make_array("b", 2, "note", after=("a",), condition="succeeded")]
     queue.limit, queue.outcomes = 1, {("a", 0): outcome}
-    assert run(SlurmCluster(accounting_timeout_seconds=0), tmp_path, stages)["b"] == [expected] * 2
+    assert run(SlurmCluster(accounting_timeout_seconds=0), tmp_path, arrays)["b"] == [expected] * 2
     assert len(queue.tasks) == 1
     queue.outcomes = {}
-    assert kinds(run(SlurmCluster(), tmp_path, stages)) == {"succeeded"} and len(queue.tasks) == 4
+    assert kinds(run(SlurmCluster(), tmp_path, arrays)) == {"succeeded"} and len(queue.tasks) == 4
 
 
 def test_cancelled_deferred_jobs_are_submitted_only_by_a_new_command(queue: Queue, tmp_path: Path) -> None:
-    stages, queue.limit = [make_stage("a", 2, "note")], 0
-    SlurmCluster().submit(tmp_path, stages)
-    SlurmCluster().cancel(tmp_path, stages)
+    arrays, queue.limit = [make_array("a", 2, "note")], 0
+    SlurmCluster().submit(tmp_path, arrays)
+    SlurmCluster().cancel(tmp_path, arrays)
     queue.limit = 1
-    SlurmCluster().wait(tmp_path, stages)
-    assert states(SlurmCluster(), tmp_path, stages) == {"a": ["cancelled"] * 2} and not queue.tasks
-    assert run(SlurmCluster(), tmp_path, stages) == {"a": ["succeeded"] * 2}
+    SlurmCluster().wait(tmp_path, arrays)
+    assert states(SlurmCluster(), tmp_path, arrays) == {"a": ["cancelled"] * 2} and not queue.tasks
+    assert run(SlurmCluster(), tmp_path, arrays) == {"a": ["succeeded"] * 2}
 
 
 def test_other_sweeps_rely_on_deferred_jobs_only_while_a_command_waits(queue: Queue, tmp_path: Path) -> None:
-    short, long, stage = tmp_path / "short", tmp_path / "long", make_stage("a", 3, "note")
+    short, long, array = tmp_path / "short", tmp_path / "long", make_array("a", 3, "note")
     queue.limit = 1
-    SlurmCluster().submit(short, [stage])
+    SlurmCluster().submit(short, [array])
     write_order(long, [JobRef(short, 1), JobRef(long, 0), JobRef(short, 0)])
     queue.limit = 9
     with FolderLock(jobs_folder(short), TOP_UP_LOCK):
-        assert SlurmCluster().find_active(short, stage) == {0, 1, 2}
-        assert "waiting command" in SlurmCluster().read_statuses(short, [stage])[1].reason
-        SlurmCluster().submit(long, [stage])
-    assert states(SlurmCluster(), long, [stage]) == {"a": ["deferred", "deferred", "pending"]}
+        assert SlurmCluster().find_active(short, array) == {0, 1, 2}
+        assert "waiting command" in SlurmCluster().read_statuses(short, [array])[1].reason
+        SlurmCluster().submit(long, [array])
+    assert states(SlurmCluster(), long, [array]) == {"a": ["deferred", "deferred", "pending"]}
     assert queue.tasks[-1].dependency == "afterany:1"
-    assert SlurmCluster().find_active(short, stage) == {0}
-    assert "repeat the command" in SlurmCluster().read_statuses(short, [stage])[1].reason
-    SlurmCluster().wait(long, [stage])
-    assert states(SlurmCluster(), long, [stage]) == {"a": ["succeeded"] * 3}
+    assert SlurmCluster().find_active(short, array) == {0}
+    assert "repeat the command" in SlurmCluster().read_statuses(short, [array])[1].reason
+    SlurmCluster().wait(long, [array])
+    assert states(SlurmCluster(), long, [array]) == {"a": ["succeeded"] * 3}
 
 
 def test_a_top_up_outlasts_brief_errors_and_reports_lasting_errors(queue: Queue, tmp_path: Path) -> None:
-    stages = [make_stage("a", 4, "note")]
-    SlurmCluster().submit(tmp_path, stages)
+    arrays = [make_array("a", 4, "note")]
+    SlurmCluster().submit(tmp_path, arrays)
     queue.errors = ["Socket timed out"] * (2 * MAX_TOP_UP_ERRORS - 1)
     with pytest.raises(SchedulerError, match="Socket timed out"):
-        SlurmCluster().wait(tmp_path, stages)
-    SlurmCluster().wait(tmp_path, stages)
-    assert states(SlurmCluster(), tmp_path, stages) == {"a": ["succeeded"] * 4} and len(queue.tasks) == 4
+        SlurmCluster().wait(tmp_path, arrays)
+    SlurmCluster().wait(tmp_path, arrays)
+    assert states(SlurmCluster(), tmp_path, arrays) == {"a": ["succeeded"] * 4} and len(queue.tasks) == 4

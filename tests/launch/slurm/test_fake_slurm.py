@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 
 from llama_c4.config.errors import ConfigError, TrainingError
-from llama_c4.launch.manifest import create_submission, read_manifest, record_submitting
+from llama_c4.launch.job_arrays import JobArray
+from llama_c4.launch.manifest import begin_submission, read_manifest
 from llama_c4.launch.monitor import submit_and_wait
-from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, write_record
+from llama_c4.launch.paths import JobPaths, JobRecord, make_folders, write_record
 from llama_c4.launch.slurm import scheduler
-from llama_c4.launch.slurm.cluster import SlurmCluster, split_into_arrays
+from llama_c4.launch.slurm.cluster import SlurmCluster, split_into_chunks
 from llama_c4.launch.slurm.requeue import requeue
-from llama_c4.launch.stages import Stage
 from llama_c4.runtime.outcome import JobState
+from tests.launch.job_arrays import make_array, states
 from tests.launch.slots import rows
 from tests.launch.slurm.fake_slurm import FakeSlurm
-from tests.launch.stages import make_stage, states
 
 
 @pytest.fixture
@@ -44,10 +44,10 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "folder"
 
 
-def record(folder: Path, stage: str, slot: int, state: JobState) -> None:
+def record(folder: Path, array_name: str, index: int, state: JobState) -> None:
     """Write a job's record for its latest submission."""
-    name = next(s.name for s in reversed(read_manifest(folder)) if slot in s.slots and s.stage == stage)
-    write_record(SlotPaths(folder, stage, slot), SlotRecord(state=state, submission=name, starts=1, job="1"))
+    name = next(s.name for s in reversed(read_manifest(folder)) if index in s.indices and s.array.name == array_name)
+    write_record(JobPaths(folder, array_name, index), JobRecord(state=state, submission=name, attempts=1, job="1"))
 
 
 def row(folder: Path, job: str, state: str, reason: str = "None", *, number: int = 0) -> str:
@@ -57,32 +57,32 @@ def row(folder: Path, job: str, state: str, reason: str = "None", *, number: int
 # --- arrays -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_large_stage_is_split_into_arrays_within_its_parallel_limit(fake: FakeSlurm, folder: Path) -> None:
-    SlurmCluster().submit(folder, [make_stage("a", 10, "note", parallel=2)])
+def test_a_large_stage_is_split_into_chunks_within_its_parallel_limit(fake: FakeSlurm, folder: Path) -> None:
+    SlurmCluster().submit(folder, [make_array("a", 10, "note", parallel=2)])
     arrays = [(s["array"], s.get("dependency")) for s in fake.scripts()]
     assert arrays == [("0-3%1", None), ("0-3%1", None), ("0-1%1", "afterany:1")]
-    assert [s.slots for s in read_manifest(folder)] == [(0, 1, 2, 3), (4, 5, 6, 7), (8, 9)]
+    assert [s.indices for s in read_manifest(folder)] == [(0, 1, 2, 3), (4, 5, 6, 7), (8, 9)]
     assert all("hold" in s and "requeue" in s and s["kill-on-invalid-dep"] == "yes" for s in fake.scripts())
     assert [call for call in fake.calls("scontrol") if "release" in call] == ["release 1", "release 2", "release 3"]
 
 
 def test_only_the_given_settings_are_passed_to_sbatch(fake: FakeSlurm, folder: Path) -> None:
-    SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
+    SlurmCluster().submit(folder, [make_array("a", 2, "note")])
     optional = {"account", "partition", "qos", "constraint", "gpus-per-node", "cpus-per-task", "mem", "time", "wckey"}
     assert not optional & set(fake.scripts()[0])
     requested = {"account": "lab", "qos": "high", "constraint": "a100", "mem": "16G", "time": "1-00:00:00", "gpus": 2}
-    SlurmCluster().submit(folder, [make_stage("b", 2, "note", signal_seconds=300, **requested)])
+    SlurmCluster().submit(folder, [make_array("b", 2, "note", signal_seconds=300, **requested)])
     options = fake.scripts()[1]
     assert options["signal"] == "USR2@300" and options["gpus-per-node"] == "2" and options["time"] == "1-00:00:00"
     assert (options["account"], options["qos"], options["constraint"], options["mem"]) == ("lab", "high", "a100", "16G")
 
 
-@pytest.mark.parametrize("num_slots", [1, 3, 4, 5, 17, 40])
+@pytest.mark.parametrize("num_jobs", [1, 3, 4, 5, 17, 40])
 @pytest.mark.parametrize("parallel", [None, 1, 2, 3, 7, 100])
-def test_arrays_cover_every_job_once_within_the_parallel_limit(num_slots: int, parallel: int | None) -> None:
-    parts = list(split_into_arrays(range(num_slots), 4, parallel))
-    assert [slot for slots, _, _ in parts for slot in slots] == list(range(num_slots))
-    assert all(len(slots) <= 4 for slots, _, _ in parts)
+def test_arrays_cover_every_job_once_within_the_parallel_limit(num_jobs: int, parallel: int | None) -> None:
+    parts = list(split_into_chunks(range(num_jobs), 4, parallel))
+    assert [index for indices, _, _ in parts for index in indices] == list(range(num_jobs))
+    assert all(len(indices) <= 4 for indices, _, _ in parts)
     first = [share for _, share, predecessor in parts if predecessor is None and share is not None]
     assert parallel is None or sum(first) == parallel
     for number, (_, share, predecessor) in enumerate(parts):  # an array inherits its predecessor's limit
@@ -92,37 +92,37 @@ def test_arrays_cover_every_job_once_within_the_parallel_limit(num_slots: int, p
 def test_the_smaller_array_size_limit_applies(fake: FakeSlurm, folder: Path) -> None:
     parameters = "SchedulerParameters = bf_interval=2,max_array_tasks=3,defer\n"
     fake.set_output("scontrol", f"MaxArraySize            = 1001\n{parameters}")
-    SlurmCluster().submit(folder, [make_stage("a", 7, "note")])
+    SlurmCluster().submit(folder, [make_array("a", 7, "note")])
     assert [s.get("array") for s in fake.scripts()] == ["0-2%3", "0-2%3", None]
 
 
 def test_the_default_array_size_applies_if_scontrol_fails(fake: FakeSlurm, folder: Path) -> None:
     fake.fails("scontrol", "Unable to contact slurm controller")
-    SlurmCluster().submit(folder, [make_stage("a", 10, "note")])
+    SlurmCluster().submit(folder, [make_array("a", 10, "note")])
     assert [s["array"] for s in fake.scripts()] == ["0-9%10"]
 
 
 def test_stages_depend_on_the_jobs_of_earlier_stages(fake: FakeSlurm, folder: Path) -> None:
-    stages = [
-        make_stage("a", 3, "note"),
-        make_stage("b", 1, "note", after=("a",)),
-        make_stage("c", 2, "note", after=("a", "b"), condition="succeeded"),
+    arrays = [
+        make_array("a", 3, "note"),
+        make_array("b", 1, "note", after=("a",)),
+        make_array("c", 2, "note", after=("a", "b"), condition="succeeded"),
     ]
 
     def submit(count: int) -> None:
-        SlurmCluster().submit(folder, stages[:count])
+        SlurmCluster().submit(folder, arrays[:count])
         submissions = read_manifest(folder)
-        jobs = [(s.format_job_id(slot), s.name) for s in submissions for slot in s.slots]
+        jobs = [(s.format_job_id(index), s.name) for s in submissions for index in s.indices]
         fake.set_output("squeue", "".join(f"{job}|PENDING|Dependency|{name}\n" for job, name in jobs))
 
     for count in (1, 2, 3):
         submit(count)
     assert [s.get("dependency") for s in fake.scripts()] == [None, "afterany:1", "afterok:1:2"]
-    assert states(SlurmCluster(), folder, stages) == {"a": ["pending"] * 3, "b": ["pending"], "c": ["pending"] * 2}
+    assert states(SlurmCluster(), folder, arrays) == {"a": ["pending"] * 3, "b": ["pending"], "c": ["pending"] * 2}
 
 
 def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: Path) -> None:
-    a, b = make_stage("a", 3, "note"), make_stage("b", 1, "note", after=("a",), condition="succeeded")
+    a, b = make_array("a", 3, "note"), make_array("b", 1, "note", after=("a",), condition="succeeded")
     SlurmCluster().submit(folder, [a])
     record(folder, "a", 0, "succeeded")
     record(folder, "a", 1, "failed")
@@ -138,51 +138,49 @@ def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: 
 
 
 def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) -> None:
-    stages = [make_stage("a", 2, "note")]
+    arrays = [make_array("a", 2, "note")]
     make_folders(folder, "a")
-    record_submitting(
-        folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", source_hash="")
-    )  # may be queued
+    begin_submission(folder, arrays[0], [0, 1], launcher="slurm", source_hash="")  # may be queued
     fake.fails("squeue", "Socket timed out")
     with pytest.raises(TrainingError, match="squeue --noheader failed: Socket timed out"):
-        SlurmCluster().submit(folder, stages)
+        SlurmCluster().submit(folder, arrays)
     assert fake.scripts() == []
-    SlurmCluster().submit(folder, stages)
-    SlurmCluster().submit(folder, stages[:0])
+    SlurmCluster().submit(folder, arrays)
+    SlurmCluster().submit(folder, arrays[:0])
     assert len(fake.scripts()) == 1 and [s.step for s in read_manifest(folder)] == ["abandoned", "submitted"]
 
 
 def test_a_rejection_quotes_sbatch_and_can_be_retried(fake: FakeSlurm, folder: Path) -> None:
     fake.fails("sbatch", "sbatch: error: invalid partition specified: nope")
     with pytest.raises(TrainingError, match="invalid partition specified: nope"):
-        SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
+        SlurmCluster().submit(folder, [make_array("a", 2, "note")])
     assert [s.step for s in read_manifest(folder)] == ["abandoned"]
-    SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
+    SlurmCluster().submit(folder, [make_array("a", 2, "note")])
     assert [s.step for s in read_manifest(folder)] == ["abandoned", "submitted"]
 
 
 def test_an_unreleased_array_is_cancelled_and_resubmitted(fake: FakeSlurm, folder: Path) -> None:
-    stages = [make_stage("a", 2, "note", max_array_size=10)]
+    arrays = [make_array("a", 2, "note", max_array_size=10)]
     fake.fails("scontrol", *["Unable to contact slurm controller"] * scheduler.MAX_ATTEMPTS)
     with pytest.raises(TrainingError, match="scontrol release failed"):
-        SlurmCluster().submit(folder, stages)
+        SlurmCluster().submit(folder, arrays)
     held = "".join(row(folder, f"1_{task}", "PENDING", "JobHeldUser") for task in range(2))
     fake.set_output("squeue", held)
-    SlurmCluster().submit(folder, stages)
+    SlurmCluster().submit(folder, arrays)
     assert fake.calls("scancel") == ["1"] and len(fake.scripts()) == 2
     assert [(s.step, s.job) for s in read_manifest(folder)] == [("abandoned", None), ("submitted", "2")]
 
 
 def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: FakeSlurm, folder: Path) -> None:
-    stages = [make_stage("a", 10, "note"), make_stage("b", 1, "note", after=("a",))]
+    arrays = [make_array("a", 10, "note"), make_array("b", 1, "note", after=("a",))]
     fake.fails("sbatch", "", "Job violates accounting/QOS policy")
     with pytest.raises(TrainingError) as caught:
-        SlurmCluster().submit(folder, stages)
+        SlurmCluster().submit(folder, arrays)
     assert "Job violates accounting/QOS policy" in str(caught.value)
     assert "a 4-9, b 0." in str(caught.value) and "llama-c4 jobs " in str(caught.value)
     fake.set_output("squeue", "".join(row(folder, f"1_{task}", "PENDING", "Resources") for task in range(4)))
-    SlurmCluster().submit(folder, stages)
-    assert [(s.stage, s.slots) for s in read_manifest(folder) if s.step == "submitted"] == [
+    SlurmCluster().submit(folder, arrays)
+    assert [(s.array.name, s.indices) for s in read_manifest(folder) if s.step == "submitted"] == [
         ("a", (0, 1, 2, 3)),
         ("a", (4, 5, 6, 7)),
         ("a", (8, 9)),
@@ -191,13 +189,13 @@ def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: 
 
 
 def test_an_unconfirmed_submission_is_adopted(fake: FakeSlurm, folder: Path) -> None:
-    stages = [make_stage("a", 2, "note")]
+    arrays = [make_array("a", 2, "note")]
     make_folders(folder, "a")
-    record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", source_hash=""))
+    begin_submission(folder, arrays[0], [0, 1], launcher="slurm", source_hash="")
     fake.set_output("squeue", row(folder, "77_0", "RUNNING") + row(folder, "77_1", "PENDING", "Resources"))
-    SlurmCluster().submit(folder, stages)
+    SlurmCluster().submit(folder, arrays)
     assert fake.scripts() == [] and [(s.step, s.job) for s in read_manifest(folder)] == [("submitted", "77")]
-    assert states(SlurmCluster(), folder, stages) == {"a": ["running", "pending"]}
+    assert states(SlurmCluster(), folder, arrays) == {"a": ["running", "pending"]}
 
 
 def test_a_machine_without_slurm_is_rejected_before_anything_is_written(
@@ -205,7 +203,7 @@ def test_a_machine_without_slurm_is_rejected_before_anything_is_written(
 ) -> None:
     monkeypatch.setenv("PATH", str(folder))
     with pytest.raises(ConfigError, match=r"sbatch, srun, squeue, scontrol: not found"):
-        SlurmCluster().submit(folder, [make_stage("a", 2, "note")])
+        SlurmCluster().submit(folder, [make_array("a", 2, "note")])
     assert list(folder.iterdir()) == []
 
 
@@ -221,13 +219,13 @@ def outside(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
 
 
 def test_user_filters_hide_no_job(fake: FakeSlurm, folder: Path, outside: pytest.MonkeyPatch) -> None:
-    stages = [make_stage("a", 1, "note")]
+    arrays = [make_array("a", 1, "note")]
     for name in ("SQUEUE_PARTITION", "SQUEUE_FEDERATION", "SACCT_LOCAL", "SCANCEL_STATE", "SCONTROL_LOCAL"):
         outside.setenv(name, "1")
-    SlurmCluster().submit(folder, stages)
-    SlurmCluster().read_statuses(folder, stages)
+    SlurmCluster().submit(folder, arrays)
+    SlurmCluster().read_statuses(folder, arrays)
     fake.set_output("squeue", row(folder, "1", "REVOKED") + row(folder, "1", "RUNNING") + row(folder, "1", "REVOKED"))
-    SlurmCluster().cancel(folder, stages)
+    SlurmCluster().cancel(folder, arrays)
     variables = [fake.variables(name) for name in ("squeue", "sacct", "scancel", "scontrol")]
     assert variables == [{"SQUEUE_FEDERATION": "1"}] * 4 and fake.calls("scancel") == ["1"]
     assert "--all" in fake.calls("squeue")[0]
@@ -257,26 +255,26 @@ def test_sbatch_defaults_apply_to_the_check_and_the_submission(
 ) -> None:
     for name, value in {**DEFAULTS, **IGNORED, **extra}.items():
         outside.setenv(name, value)
-    before, stages = dict(os.environ), [make_stage("a", 2, "note", **resources)]
-    assert SlurmCluster().check_stages(stages) == []
-    SlurmCluster().submit(folder, stages)
+    before, arrays = dict(os.environ), [make_array("a", 2, "note", **resources)]
+    assert SlurmCluster().check_arrays(arrays) == []
+    SlurmCluster().submit(folder, arrays)
     assert fake.variables("test-only") == fake.variables("sbatch") == expected and dict(os.environ) == before
 
 
 def test_jobs_are_managed_on_the_cluster_they_were_submitted_to(
     fake: FakeSlurm, folder: Path, outside: pytest.MonkeyPatch
 ) -> None:
-    stages = [make_stage("a", 2, "note"), make_stage("b", 1, "note", after=("a",))]
+    arrays = [make_array("a", 2, "note"), make_array("b", 1, "note", after=("a",))]
     outside.setenv("SLURM_CLUSTERS", "far,near")
-    SlurmCluster().submit(folder, stages[:1])
+    SlurmCluster().submit(folder, arrays[:1])
     assert fake.variables("sbatch")["SBATCH_CLUSTERS"] == "far"
     outside.setenv("SLURM_CLUSTERS", "near")
     fake.set_output("squeue", row(folder, "1_0", "RUNNING") + row(folder, "1_1", "RUNNING"))
-    SlurmCluster().submit(folder, stages)  # a dependent job goes to its dependency's cluster
+    SlurmCluster().submit(folder, arrays)  # a dependent job goes to its dependency's cluster
     assert fake.variables("sbatch")["SBATCH_CLUSTERS"] == "far" and len(fake.scripts()) == 2
-    SlurmCluster().cancel(folder, stages[:1])
+    SlurmCluster().cancel(folder, arrays[:1])
     fake.set_output("squeue", "")
-    SlurmCluster().read_statuses(folder, stages)
+    SlurmCluster().read_statuses(folder, arrays)
     calls = [call for name in ("squeue", "sacct", "scancel", "scontrol") for call in fake.calls(name)]
     assert [call for call in calls if not call.startswith("--clusters=far ")] == []
     assert "--clusters=far release 1" in calls and "--clusters=far 1" in calls
@@ -286,15 +284,15 @@ def test_jobs_are_managed_on_the_cluster_they_were_submitted_to(
 
 
 @pytest.fixture
-def single(fake: FakeSlurm, folder: Path) -> list[Stage]:
+def single(fake: FakeSlurm, folder: Path) -> list[JobArray]:
     """A submitted stage with one job."""
-    stages = [make_stage("a", 1, "note")]
-    SlurmCluster().submit(folder, stages)
-    return stages
+    arrays = [make_array("a", 1, "note")]
+    SlurmCluster().submit(folder, arrays)
+    return arrays
 
 
-def state(folder: Path, stages: list[Stage]) -> str:
-    return SlurmCluster().read_statuses(folder, stages)[0].state
+def state(folder: Path, arrays: list[JobArray]) -> str:
+    return SlurmCluster().read_statuses(folder, arrays)[0].state
 
 
 @pytest.mark.parametrize(
@@ -327,7 +325,7 @@ def state(folder: Path, stages: list[Stage]) -> str:
 def test_the_record_takes_precedence_over_squeue_and_squeue_over_sacct(
     fake: FakeSlurm,
     folder: Path,
-    single: list[Stage],
+    single: list[JobArray],
     recorded: JobState | None,
     queued: str | None,
     accounted: str | None,
@@ -340,7 +338,7 @@ def test_the_record_takes_precedence_over_squeue_and_squeue_over_sacct(
     assert state(folder, single) == expected
 
 
-def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: Path, single: list[Stage]) -> None:
+def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: Path, single: list[JobArray]) -> None:
     record(folder, "a", 0, "running")
     fake.fails("squeue", "Unable to contact slurm controller")
     fake.set_output("sacct", "1|PREEMPTED\n")  # ends one attempt; the next may be queued
@@ -351,7 +349,7 @@ def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: 
 def test_waiting_follows_a_preempted_job_to_its_end(
     fake: FakeSlurm,
     folder: Path,
-    single: list[Stage],
+    single: list[JobArray],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -368,13 +366,13 @@ def test_waiting_follows_a_preempted_job_to_its_end(
 
 
 @pytest.mark.slow
-def test_waiting_gives_up_on_a_job_that_left_the_queue_without_a_result(folder: Path, single: list[Stage]) -> None:
+def test_waiting_gives_up_on_a_job_that_left_the_queue_without_a_result(folder: Path, single: list[JobArray]) -> None:
     SlurmCluster(accounting_timeout_seconds=0.6).wait(folder, single)
     assert state(folder, single) == "unknown"
 
 
 def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
-    fake: FakeSlurm, folder: Path, single: list[Stage]
+    fake: FakeSlurm, folder: Path, single: list[JobArray]
 ) -> None:
     record(folder, "a", 0, "running")
     fake.set_output("squeue", row(folder, "1", "PREEMPTED"))
@@ -385,7 +383,7 @@ def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
     assert len(fake.scripts()) == 2
 
 
-def test_a_cancellation_is_remembered_without_accounting(fake: FakeSlurm, folder: Path, single: list[Stage]) -> None:
+def test_a_cancellation_is_remembered_without_accounting(fake: FakeSlurm, folder: Path, single: list[JobArray]) -> None:
     fake.set_output("squeue", row(folder, "1", "PENDING", "Resources"))
     SlurmCluster().cancel(folder, single)
     fake.set_output("squeue", "")
@@ -408,13 +406,13 @@ JOB = "import sys; from llama_c4.launch.entry import slurm_job; slurm_job(sys.ar
 def test_the_task_with_the_array_id_requeues_only_itself(
     fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = make_stage("a", 3, "is_stopped")
-    SlurmCluster().submit(folder, [stage])
+    array = make_array("a", 3, "is_stopped")
+    SlurmCluster().submit(folder, [array])
     tasks = [("7", 0, "CANCELLED"), ("8", 1, "RUNNING"), ("1", 2, "RUNNING")]
     fake.set_output("scontrol", "".join(f"JobId={n} ArrayJobId=1 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
     for name, value in {"JOB_ID": "1", "ARRAY_JOB_ID": "1", "ARRAY_TASK_ID": "2"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
-    assert subprocess.run([sys.executable, "-c", JOB, stage.call, str(folder)], timeout=600).returncode == 75
+    assert subprocess.run([sys.executable, "-c", JOB, array.call, str(folder)], timeout=600).returncode == 75
     assert fake.calls("scontrol")[-2:] == ["--oneliner show job 1_2", "requeue 1_2"]
 
 
@@ -422,13 +420,13 @@ def test_the_task_with_the_array_id_requeues_only_itself(
 def test_a_finished_job_does_nothing_when_restarted(
     fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = make_stage("a", 3, "note")
-    SlurmCluster().submit(folder, [stage])
+    array = make_array("a", 3, "note")
+    SlurmCluster().submit(folder, [array])
     monkeypatch.setenv("SLURM_JOB_ID", "5")
     for _ in range(2):
-        assert subprocess.run([sys.executable, "-c", JOB, stage.call, str(folder)], timeout=600).returncode == 0
+        assert subprocess.run([sys.executable, "-c", JOB, array.call, str(folder)], timeout=600).returncode == 0
     assert rows(folder, "a", 2) == ["done"]
-    assert [s.starts for s in SlurmCluster().read_statuses(folder, [stage])] == [0, 0, 1]
+    assert [s.attempts for s in SlurmCluster().read_statuses(folder, [array])] == [0, 0, 1]
 
 
 @pytest.mark.slow
@@ -436,16 +434,16 @@ def test_a_finished_job_does_nothing_when_restarted(
 def test_rank_zero_requeues_after_a_failure_only_if_the_job_is_being_preempted(
     preempted: str, exit_code: int, fake: FakeSlurm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = make_stage("a", 3, "loses_a_rank", nodes=2)
-    SlurmCluster().submit(folder, [stage])
+    array = make_array("a", 3, "loses_a_rank", nodes=2)
+    SlurmCluster().submit(folder, [array])
     fake.set_output("scontrol", f"JobId=5 JobState=RUNNING PreemptTime={preempted}\n")
     monkeypatch.setenv("SLURM_JOB_ID", "5")
     monkeypatch.setenv("SLURM_PROCID", "0")
-    assert subprocess.run([sys.executable, "-c", JOB, stage.call, str(folder)], timeout=600).returncode == exit_code
+    assert subprocess.run([sys.executable, "-c", JOB, array.call, str(folder)], timeout=600).returncode == exit_code
     assert ("requeue 5" in fake.calls("scontrol")) == (exit_code == 75)
     # A node failure looks the same to rank 0, and SLURM then requeues the job.
     fake.set_output("squeue", f"1_2|PENDING|None|{read_manifest(folder)[0].name}\n")
-    assert SlurmCluster().read_statuses(folder, [stage])[2].state == "stopped"
+    assert SlurmCluster().read_statuses(folder, [array])[2].state == "stopped"
 
 
 def test_requeueing_an_already_pending_job_succeeds(fake: FakeSlurm) -> None:
@@ -492,12 +490,12 @@ def test_a_job_without_scontrol_and_batch_script_explains_why_it_is_not_requeued
 
 
 def test_a_job_that_failed_during_startup_points_to_the_slurm_log(fake: FakeSlurm, folder: Path) -> None:
-    stages = [make_stage("a", 2, "note")]
-    SlurmCluster().submit(folder, stages)
+    arrays = [make_array("a", 2, "note")]
+    SlurmCluster().submit(folder, arrays)
     fake.set_output("squeue", row(folder, "1_0", "FAILED") + row(folder, "1_1", "FAILED"))
     slurm_log = folder / "jobs" / "1_1_0_log.err"
     slurm_log.write_text("python: command not found")
-    first, second = SlurmCluster().read_statuses(folder, stages)
+    first, second = SlurmCluster().read_statuses(folder, arrays)
     assert "; see" not in first.reason and second.reason.endswith(f"; see {slurm_log}")
 
 
@@ -505,8 +503,8 @@ def test_queued_jobs_keep_their_settings_and_a_detached_command_reports_final_st
     fake: FakeSlurm, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def again(partition: str) -> tuple[list[str], str]:
-        stages = [make_stage("a", 2, "note", partition=partition, detach=True)]
-        statuses = submit_and_wait(folder, stages, on="slurm", cluster=SlurmCluster())
+        arrays = [make_array("a", 2, "note", partition=partition, detach=True)]
+        statuses = submit_and_wait(folder, arrays, launcher="slurm")
         return [status.state for status in statuses], capsys.readouterr().out
 
     assert "2 of 2 jobs submitted" in again("low")[1]
@@ -514,7 +512,7 @@ def test_queued_jobs_keep_their_settings_and_a_detached_command_reports_final_st
     assert "partition=" not in again("low")[1]
     output = again("main")[1]
     assert "partition=low" in output and "--cancel" in output
-    for slot in range(2):
-        record(folder, "a", slot, "succeeded")
+    for index in range(2):
+        record(folder, "a", index, "succeeded")
     statuses, output = again("main")
     assert statuses == ["succeeded"] * 2 and "partition=" not in output

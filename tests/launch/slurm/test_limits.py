@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from llama_c4.launch.local import LocalCluster
-from llama_c4.launch.slurm.limits import check_stages, check_time_budget, parse_time_limit
+from llama_c4.launch.slurm.limits import check_arrays, check_time_budget, parse_time_limit
+from tests.launch.job_arrays import make_array
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
-from tests.launch.stages import make_stage
 
 __all__ = ["fake"]  # a fixture
 # The mock returns all of this for every scontrol call.
@@ -59,7 +59,7 @@ def test_a_time_above_the_partition_limit_or_below_the_signal_delay_is_rejected(
     resources: dict[str, str], expected: str | None, fake: FakeSlurm
 ) -> None:
     fake.set_output("scontrol", PARTITIONS)
-    errors = check_stages([make_stage("a", 2, "note", **resources), make_stage("b", 1, "note", **resources)])
+    errors = check_arrays([make_array("a", 2, "note", **resources), make_array("b", 1, "note", **resources)])
     assert len(errors) == (expected is not None)
     assert expected is None or (errors[0].startswith(f"a, b: time={resources['time']}:") and expected in errors[0])
     assert fake.scripts() == []
@@ -69,20 +69,20 @@ def test_sbatch_defaults_for_partition_and_time_are_checked(fake: FakeSlurm, mon
     fake.set_output("scontrol", PARTITIONS)
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     monkeypatch.setenv("SBATCH_PARTITION", "long")
-    assert check_stages([make_stage("a", 1, "note", time="1-12")]) == []
+    assert check_arrays([make_array("a", 1, "note", time="1-12")]) == []
     monkeypatch.setenv("SBATCH_TIMELIMIT", "3-0")
-    assert "SBATCH_TIMELIMIT=3-0:" in check_stages([make_stage("a", 1, "note")])[0]
+    assert "SBATCH_TIMELIMIT=3-0:" in check_arrays([make_array("a", 1, "note")])[0]
 
 
 def test_the_error_of_sbatch_test_only_is_reported(fake: FakeSlurm) -> None:
     fake.fails("test-only", "sbatch: error: invalid partition specified: nope")
-    stages = [make_stage("a", 2, "note", partition="nope", cpus=3, gpus=1, mem="4G"), make_stage("b", 1, "note")]
-    (error,) = check_stages(stages)
+    arrays = [make_array("a", 2, "note", partition="nope", cpus=3, gpus=1, mem="4G"), make_array("b", 1, "note")]
+    (error,) = check_arrays(arrays)
     assert error.startswith("a: ") and "invalid partition specified: nope" in error and "partition=nope" in error
     options = "--partition=nope --gpus-per-node=1 --cpus-per-task=3 --mem=4G --nodes=1 --ntasks-per-node=1"
     assert options in fake.calls("test-only")[0] and fake.scripts() == []
     fake.fails("test-only", "sbatch: error: Unable to contact slurm controller")
-    (error,) = check_stages([make_stage("a", 2, "note", partition="short")])
+    (error,) = check_arrays([make_array("a", 2, "note", partition="short")])
     assert error.endswith("Unable to contact slurm controller")
 
 
@@ -110,7 +110,7 @@ def test_a_job_is_rejected_only_if_no_node_can_ever_run_it(
 ) -> None:
     fake.set_output("scontrol", PARTITIONS)
     fake.fails("test-only", reason)
-    errors = check_stages([make_stage("a", 1, "note", **resources)])
+    errors = check_arrays([make_array("a", 1, "note", **resources)])
     assert [error.startswith("a: ") and reason in error for error in errors] == [True] * is_rejected
     assert ("pending" in capsys.readouterr().out) != is_rejected
     settings = "".join(f"{key}={value}" for key, value in resources.items())
@@ -131,32 +131,32 @@ def test_jobs_without_a_gpu_get_a_hint_if_nodes_have_gpus(
 ) -> None:
     monkeypatch.setenv(variable, "1")
     fake.set_output("scontrol", PARTITIONS)
-    assert check_stages([make_stage("a", 1, "note", **resources)]) == []
+    assert check_arrays([make_array("a", 1, "note", **resources)]) == []
     assert ("hydra.launcher.gpus_per_node=1" in capsys.readouterr().out) == has_hint
 
 
 def test_a_qos_may_exceed_the_partition_time_limit(fake: FakeSlurm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     fake.set_output("scontrol", PARTITIONS)
-    assert len(check_stages([make_stage("a", 1, "note", time="61", qos="high")])) == 1
+    assert len(check_arrays([make_array("a", 1, "note", time="61", qos="high")])) == 1
     fake.set_output("sacctmgr", "DenyOnLimit,PartitionTimeLimit\n")
-    assert check_stages([make_stage("a", 1, "note", time="61", qos="high")]) == []
-    assert len(check_stages([make_stage("a", 1, "note", time="61")])) == 1
+    assert check_arrays([make_array("a", 1, "note", time="61", qos="high")]) == []
+    assert len(check_arrays([make_array("a", 1, "note", time="61")])) == 1
     monkeypatch.setenv("SBATCH_QOS", "long")
-    assert check_stages([make_stage("a", 1, "note", time="61")]) == []
+    assert check_arrays([make_array("a", 1, "note", time="61")]) == []
     assert [call.split()[-2] for call in fake.calls("sacctmgr")] == ["high", "high", "long"]
 
 
 def test_more_gpus_than_this_machine_has_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
-    stages = [make_stage("a", 1, "note", gpus=2), make_stage("b", 1, "note", gpus=3)]
-    (error,) = LocalCluster().check_stages(stages)
+    arrays = [make_array("a", 1, "note", gpus=2), make_array("b", 1, "note", gpus=3)]
+    (error,) = LocalCluster().check_arrays(arrays)
     assert error.startswith("b: gpus=3") and "2 GPUs" in error
 
 
 @pytest.mark.parametrize(("hours", "fits"), [(1.9, True), (2.1, False)])
 def test_a_run_longer_than_all_its_attempts_is_rejected(hours: float, fits: bool) -> None:
-    resources = make_stage("a", 1, "note", time="60", signal_seconds=60, restarts=1).resources
+    resources = make_array("a", 1, "note", time="60", signal_seconds=60, restarts=1).resources
     error = check_time_budget(resources, 3600 * hours)
     assert error is None if fits else error is not None and "time=60" in error and "restarts=1" in error
 
@@ -171,5 +171,5 @@ def test_a_run_longer_than_all_its_attempts_is_rejected(hours: float, fits: bool
 def test_all_tasks_and_nodes_of_a_job_must_fit(resources: dict[str, object], message: str, fake: FakeSlurm) -> None:
     fake.set_output("scontrol", PARTITIONS)
     fake.fails("test-only", NOT_NOW)
-    (error,) = check_stages([make_stage("a", 1, "note", gpus=4, **resources)])
+    (error,) = check_arrays([make_array("a", 1, "note", gpus=4, **resources)])
     assert message in error

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.launch.job_arrays import TERMINAL_STATES
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import SlotPaths, make_folders
+from llama_c4.launch.paths import JobPaths, make_folders
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.stages import TERMINAL_STATES
 from tests.end_to_end.conftest import micro_overrides
+from tests.launch.job_arrays import make_array, states, wait_until
 from tests.launch.slots import PREFIX, rows
 from tests.launch.slurm.cluster import TestCluster
-from tests.launch.stages import make_stage, states, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
@@ -41,14 +41,14 @@ def test_a_preempted_two_node_job_ends_like_an_uninterrupted_srun(
     launcher = ["hydra/launcher=submitit_slurm", *(f"hydra.launcher.{setting}" for setting in settings)]
     assert main(["train", "-m", *launcher, *build_overrides("job")]) == 0
     (folder,) = tmp_path.glob("job/sweeps/*")
-    stages = [read_manifest(folder)[0].as_stage]
+    arrays = [read_manifest(folder)[0].array]
     wait_until(
-        lambda: (tmp_path / "job/waits").exists() or cluster.read_statuses(folder, stages)[0].state in TERMINAL_STATES
+        lambda: (tmp_path / "job/waits").exists() or cluster.read_statuses(folder, arrays)[0].state in TERMINAL_STATES
     )
     slurm.preempt()
-    cluster.wait(folder, stages)
-    (status,) = cluster.read_statuses(folder, stages)
-    assert (status.state, status.starts) == ("succeeded", 2), SlotPaths(folder, status.stage, 0).log.read_text()
+    cluster.wait(folder, arrays)
+    (status,) = cluster.read_statuses(folder, arrays)
+    assert (status.state, status.attempts) == ("succeeded", 2), JobPaths(folder, status.array_name, 0).log.read_text()
     assert read_exits(slurm, folder) == ["COMPLETED|0:0"]
 
     command = [sys.executable, "train.py", *build_overrides("srun")]
@@ -68,25 +68,25 @@ def test_a_preempted_two_node_job_ends_like_an_uninterrupted_srun(
 def test_only_rank_zero_requeues_and_any_failed_rank_ends_the_job(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
-    stages = [
-        make_stage("limit", 1, "rank_zero_saves_last", nodes=2, time="60", signal_seconds=600),
-        make_stage("fails", 2, "one_rank_fails", nodes=2),
-        make_stage("unplanned", 1, "hangs", nodes=2),
+    arrays = [
+        make_array("limit", 1, "rank_zero_saves_last", nodes=2, time="60", signal_seconds=600),
+        make_array("fails", 2, "one_rank_fails", nodes=2),
+        make_array("unplanned", 1, "hangs", nodes=2),
     ]
     make_folders(tmp_path, "unplanned")
-    SlotPaths(tmp_path, "unplanned", 0).plan.write_text('{"runs": []}')
-    cluster.submit(tmp_path, stages)
+    JobPaths(tmp_path, "unplanned", 0).plan.write_text('{"runs": []}')
+    cluster.submit(tmp_path, arrays)
     wait_until(lambda: all(rows(tmp_path, f"limit-rank{rank}", 0) for rank in (0, 1)))
     slurm.run("scancel", "--signal=USR2", str(read_manifest(tmp_path)[0].job))  # as before the time limit
-    cluster.wait(tmp_path, stages)
+    cluster.wait(tmp_path, arrays)
 
     assert read_exits(slurm, tmp_path) == ["COMPLETED|0:0"] * 2 + ["FAILED|1:0"] * 2
-    assert states(cluster, tmp_path, stages) == {
+    assert states(cluster, tmp_path, arrays) == {
         "limit": ["succeeded"],
         "fails": ["failed"] * 2,
         "unplanned": ["skipped"],
     }
-    assert [status.starts for status in cluster.read_statuses(tmp_path, stages)] == [2, 1, 1, 1]
+    assert [status.attempts for status in cluster.read_statuses(tmp_path, arrays)] == [2, 1, 1, 1]
     assert [len(rows(tmp_path, f"limit-rank{rank}", 0)) for rank in (0, 1)] == [2, 2]
-    log = SlotPaths(tmp_path, "fails", 1).log.read_text()
+    log = JobPaths(tmp_path, "fails", 1).log.read_text()
     assert "rank 1 on " in log and "the disk is full" in log

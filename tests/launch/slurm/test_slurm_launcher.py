@@ -6,10 +6,10 @@ import pytest
 
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm.cluster import SlurmCluster
+from tests.launch.job_arrays import make_array, wait_until
 from tests.launch.lab_files import EXTENDS, lab, write_config
-from tests.launch.settings.test_launcher_config import build_stage, read_lab
+from tests.launch.settings.test_launcher_config import build_array, read_lab
 from tests.launch.slots import HALF, STEPS, rows
-from tests.launch.stages import make_stage, wait_until
 
 __all__ = ["lab"]
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(600)]
@@ -21,36 +21,36 @@ def test_jobs_get_the_resources_of_a_lab_file_and_only_timeouts_count(
 ):
     write_config("hydra/launcher/ours", EXTENDS + "max_num_timeout: 0\nsignal_delay_s: 600\ncomment: two words\n")
     settings = [f"exclude={slurm.nodes[0]}", "array_parallelism=2", f"use_srun={use_srun}"]
-    stage = build_stage(read_lab("hydra/launcher=ours", *(f"hydra.launcher.{s}" for s in settings)), 2, "steps")
-    assert cluster.check_stages([stage]) == []
-    cluster.submit(tmp_path, [stage])
-    array = read_manifest(tmp_path)[0].job
-    wait_until(lambda: all(len(rows(tmp_path, "a", slot)) == HALF for slot in (0, 1)))
-    details = slurm.run("scontrol", "show", "job", f"{array}_1").stdout
+    array = build_array(read_lab("hydra/launcher=ours", *(f"hydra.launcher.{s}" for s in settings)), 2, "steps")
+    assert cluster.check_arrays([array]) == []
+    cluster.submit(tmp_path, [array])
+    job = read_manifest(tmp_path)[0].job
+    wait_until(lambda: all(len(rows(tmp_path, "a", index)) == HALF for index in (0, 1)))
+    details = slurm.run("scontrol", "show", "job", f"{job}_1").stdout
     for expected in (
         *("Partition=low", "TimeLimit=01:30:00", "gpu:a100:1", "CPUs/Task=2", "MinMemoryCPU=100M", "Nice=5"),
         *("Comment=two words", f"ExcNodeList={slurm.nodes[0]}", "ArrayTaskThrottle=2", "JobName=train-", "Requeue=1"),
         f"StdOut={tmp_path}/.submitit/",
     ):
         assert expected in details
-    slurm.run("scancel", "--signal=USR2", *([] if use_srun else ["--batch"]), f"{array}_0")
-    slurm.change("update", f"JobId={array}_1", "TimeLimit=5")  # within signal_delay_s of the limit
-    cluster.wait(tmp_path, [stage])
-    interrupted, timed_out = cluster.read_statuses(tmp_path, [stage])
-    assert (interrupted.state, interrupted.starts, len(rows(tmp_path, "a", 0))) == ("succeeded", 2, STEPS)
-    assert (timed_out.state, timed_out.starts) == ("failed", 1) and "max_num_timeout=0" in timed_out.reason
+    slurm.run("scancel", "--signal=USR2", *([] if use_srun else ["--batch"]), f"{job}_0")
+    slurm.change("update", f"JobId={job}_1", "TimeLimit=5")  # within signal_delay_s of the limit
+    cluster.wait(tmp_path, [array])
+    interrupted, timed_out = cluster.read_statuses(tmp_path, [array])
+    assert (interrupted.state, interrupted.attempts, len(rows(tmp_path, "a", 0))) == ("succeeded", 2, STEPS)
+    assert (timed_out.state, timed_out.attempts) == ("failed", 1) and "max_num_timeout=0" in timed_out.reason
 
 
 def test_the_batch_script_requeues_a_job_without_scontrol_unless_it_is_cancelled(
     slurm, cluster: SlurmCluster, tmp_path
 ):
     folder, container = tmp_path / "two words", {"python": f"env PATH=/nowhere {sys.executable}", "setup": ["set -e"]}
-    stages = [make_stage("a", 2, "steps", **container), make_stage("b", 1, "steps", max_num_timeout=0, **container)]
-    cluster.submit(folder, stages)
-    array, single = (submission.job for submission in read_manifest(folder))
+    arrays = [make_array("a", 2, "steps", **container), make_array("b", 1, "steps", max_num_timeout=0, **container)]
+    cluster.submit(folder, arrays)
+    job, single = (submission.job for submission in read_manifest(folder))
     wait_until(lambda: all(len(rows(folder, *key)) == HALF for key in (("a", 0), ("a", 1), ("b", 0))))
-    slurm.run("scancel", f"{array}_0")
-    slurm.run("scancel", "--signal=USR2", f"{array}_1", single)
-    cluster.wait(folder, stages)
-    outcomes = [(status.state, status.starts) for status in cluster.read_statuses(folder, stages)]
+    slurm.run("scancel", f"{job}_0")
+    slurm.run("scancel", "--signal=USR2", f"{job}_1", single)
+    cluster.wait(folder, arrays)
+    outcomes = [(status.state, status.attempts) for status in cluster.read_statuses(folder, arrays)]
     assert outcomes == [("cancelled", 1), ("succeeded", 2), ("failed", 1)] and len(rows(folder, "a", 1)) == STEPS

@@ -16,8 +16,8 @@ from llama_c4.launch.slurm import limits
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.studies.results.run_summary import scan
 from tests.launch.campaign.conftest import real_text
+from tests.launch.job_arrays import kinds, make_array, states, wait_until
 from tests.launch.slurm.cluster import TestCluster
-from tests.launch.stages import kinds, make_stage, states, wait_until
 
 __all__ = ["real_text"]
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
@@ -32,7 +32,7 @@ def five(slurm: TestCluster, cluster: SlurmCluster) -> Iterator[TestCluster]:
 
 
 def count_submissions(folder: Path) -> Counter[tuple[str, int]]:
-    return Counter((s.stage, slot) for s in read_manifest(folder) if s.step == "submitted" for slot in s.slots)
+    return Counter((s.array.name, index) for s in read_manifest(folder) if s.step == "submitted" for index in s.indices)
 
 
 @pytest.mark.usefixtures("warm_jobs")
@@ -74,13 +74,13 @@ def test_a_campaign_finishes(
 def test_a_command_waits_for_other_jobs_and_does_not_revive_a_cancelled_sweep(
     five: TestCluster, cluster: SlurmCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stages = [make_stage("a", 7, "note"), make_stage("b", 1, "note", after=("a",))]
+    arrays = [make_array("a", 7, "note"), make_array("b", 1, "note", after=("a",))]
     other = five.run("sbatch", "--parsable", "--hold", "--array=0-4", "--wrap=true").stdout.strip()
-    assert cluster.check_stages(stages) == []
+    assert cluster.check_arrays(arrays) == []
     with five.drained(), ThreadPoolExecutor(1) as pool:
-        cluster.submit(tmp_path, stages)
-        assert kinds(states(cluster, tmp_path, stages)) == {"deferred"}
-        waiting = pool.submit(cluster.wait, tmp_path, stages)
+        cluster.submit(tmp_path, arrays)
+        assert kinds(states(cluster, tmp_path, arrays)) == {"deferred"}
+        waiting = pool.submit(cluster.wait, tmp_path, arrays)
         try:
             wait_until(lambda: "QOSMaxSubmitJobPerUserLimit" in capsys.readouterr().err)
             five.run("scancel", f"{other}_[0-1]")
@@ -88,7 +88,7 @@ def test_a_command_waits_for_other_jobs_and_does_not_revive_a_cancelled_sweep(
         finally:
             assert main(["jobs", str(tmp_path), "--cancel"]) == 0
         waiting.result(timeout=60)
-    assert kinds(states(cluster, tmp_path, stages)) == {"cancelled"} and len(count_submissions(tmp_path)) == 2
+    assert kinds(states(cluster, tmp_path, arrays)) == {"cancelled"} and len(count_submissions(tmp_path)) == 2
 
 
 @pytest.mark.parametrize(
@@ -104,11 +104,11 @@ def test_a_command_waits_for_other_jobs_and_does_not_revive_a_cancelled_sweep(
 def test_every_kind_of_limit_is_recognized_and_a_user_limit_of_zero_is_rejected(
     owner: str, limit: str, code: str, slurm: TestCluster, cluster: SlurmCluster
 ) -> None:
-    stage = make_stage("a", 9, "note")
+    array = make_array("a", 9, "note")
     wait_until(lambda: not slurm.run("squeue", "--noheader").stdout)
     with slurm.limited(3, limit, owner):
-        assert limits.find_submit_limit(stage.resources, None, 4) == code
-        assert [limits.count_admitted(stage.resources, None, count) for count in (1, 3, 4, 9)] == [1, 3, 3, 3]
+        assert limits.find_submit_limit(array.resources, None, 4) == code
+        assert [limits.count_admitted(array.resources, None, count) for count in (1, 3, 4, 9)] == [1, 3, 3, 3]
     with slurm.limited(0, limit, owner):
-        errors = cluster.check_stages([stage])
+        errors = cluster.check_arrays([array])
     assert [code in error for error in errors] == [True] * (code in limits.USER_SUBMIT_LIMITS)

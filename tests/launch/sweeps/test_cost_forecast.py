@@ -28,7 +28,7 @@ from llama_c4.run.disk_space import estimate_checkpoint_bytes, estimate_disk_byt
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 from tests.launch.campaign.conftest import published, tree
 from tests.launch.campaign.slots import write_run
-from tests.launch.stages import make_stage
+from tests.launch.job_arrays import make_array
 
 __all__ = ["published", "tree"]  # fixtures
 
@@ -37,7 +37,7 @@ JOBS = {"20m": 6, "50m": 4, "90m": 2}
 
 
 def forecast_stages(max_runs, runs, *, user_rates, history, device, stages=()):
-    workload = Workload(runs=runs, max_runs=max_runs, outputs=Path(), stages=stages)
+    workload = Workload(runs=runs, max_runs=max_runs, outputs=Path(), arrays=stages)
     with patch("llama_c4.launch.workload.predict_device", return_value=device):
         return workload.forecast([f"{stage}={rate}" for stage, rate in user_rates.items()], history=history)
 
@@ -66,7 +66,7 @@ def test_a_stage_rate_overrides_the_global_rate(published: CampaignDefinition, t
 
 @pytest.mark.slow
 def test_throughputs_of_other_world_sizes_are_scaled_only_on_gpus_and_flagged() -> None:
-    runs, stages = {"a": plan_sweep(["model=20m"])}, [make_stage("a", 1, "note", nodes=2, tasks_per_node=4)]
+    runs, stages = {"a": plan_sweep(["model=20m"])}, [make_array("a", 1, "note", nodes=2, tasks_per_node=4)]
     for device, rates, expected, source in [
         ("cuda", {1: 100.0, 8: 500.0}, 500, "runs of this size"),
         ("cuda", {1: 100.0, 4: 300.0}, 600, "with 4 ranks, scaled linearly to 8 (ignores communication)"),
@@ -83,7 +83,7 @@ def test_throughputs_of_other_world_sizes_are_scaled_only_on_gpus_and_flagged() 
 def test_memory_counts_only_a_ranks_share_of_the_batch() -> None:
     def forecast_memory(micro_batch_size: int) -> int:
         runs = {"a": plan_sweep(["training.batch_tokens=32768", f"training.micro_batch_size={micro_batch_size}"])}
-        stages = [make_stage("a", 1, "note", nodes=2, tasks_per_node=4)]
+        stages = [make_array("a", 1, "note", nodes=2, tasks_per_node=4)]
         return forecast_stages({"a": 1}, runs, user_rates={}, history={}, device="cuda", stages=stages)[0].memory_bytes
 
     assert forecast_memory(32) == forecast_memory(4) > forecast_memory(2)
@@ -186,8 +186,8 @@ def test_launcher_errors_are_reported_before_anything_is_written(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     error = "the partition has a limit of 1 hour"
-    monkeypatch.setattr(SlurmCluster, "check_stages", lambda self, stages: [f"{stages[0].name}: {error}"])
-    options: dict[str, Any] = {"on": "slurm", "folder": None, "rates": []}
+    monkeypatch.setattr(SlurmCluster, "check_arrays", lambda self, stages: [f"{stages[0].name}: {error}"])
+    options: dict[str, Any] = {"launcher_flag": "slurm", "folder": None, "rates": []}
     assert commands.run_campaign(Path("campaign_demo"), dry_run=True, **options) == 0
     assert f"rejected: small: {error}" in capsys.readouterr().out
     with pytest.raises(ConfigError, match=f"small: {error}"):

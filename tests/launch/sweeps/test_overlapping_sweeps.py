@@ -16,33 +16,33 @@ from llama_c4.launch.sweeps.sweep import run_sweep
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.config.test_sweep import with_tokens
 from tests.launch.campaign.slots import write_run
+from tests.launch.job_arrays import make_array
 from tests.launch.slurm.test_fake_slurm import fake, record
-from tests.launch.stages import make_stage
 
 __all__ = ["fake"]
 LAYOUTS = ["hydra.sweep.dir=o", "hydra.sweep.dir=o/${hydra.job.override_dirname}"]
 NUMBERED = ["hydra.sweep.dir=o", "hydra.sweep.subdir=${hydra.job.num}"]
 
 
-def list_slots():
+def list_indices():
     folders = [path.parent for path in Path().rglob("manifest.jsonl")]
     return {
-        s.format_job_id(slot): (folder, slot, s)
+        s.format_job_id(index): (folder, index, s)
         for folder in folders
         for s in read_manifest(folder)
-        for slot in s.slots
+        for index in s.indices
     }
 
 
 def read_config(job):
-    folder, slot, _ = list_slots()[job]
-    return load_config(folder / f"stages/sweep/configs/{slot:03d}.yaml")
+    folder, index, _ = list_indices()[job]
+    return load_config(folder / f"stages/sweep/configs/{index:03d}.yaml")
 
 
 def end(job, state):
-    folder, slot, _ = list_slots()[job]
+    folder, index, _ = list_indices()[job]
     write_run(read_config(job), 3.0 if state == "succeeded" else state)
-    record(folder, "sweep", slot, state)
+    record(folder, "sweep", index, state)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def submit(fake, tmp_path, monkeypatch):
         monkeypatch.setattr(f"llama_c4.launch.{module}.check_runs", with_tokens)
 
     def run(lrs, *overrides, gone=(), code=0):
-        before = list_slots()
+        before = list_indices()
         fake.set_output(
             "squeue", "".join(f"{job}|PENDING|None|{before[job][2].name}\n" for job in before if job not in gone)
         )
@@ -62,7 +62,7 @@ def submit(fake, tmp_path, monkeypatch):
             assert run_sweep(command, train=None) == code
         except SystemExit as stop:
             assert stop.code == code
-        return [read_config(job).optim.lr for job in list_slots() if job not in before]
+        return [read_config(job).optim.lr for job in list_indices() if job not in before]
 
     return run
 
@@ -85,7 +85,7 @@ def test_reordered_values_keep_their_folder_and_slots(submit, layout):
     submit("1,2", layout)
     end("1_0", "succeeded")
     assert submit("2,1", layout, gone=["1_0", "1_1"]) == [2]
-    assert list_slots()["2"][:2] == list_slots()["1_1"][:2]
+    assert list_indices()["2"][:2] == list_indices()["1_1"][:2]
 
 
 @pytest.mark.slow
@@ -136,11 +136,11 @@ def test_the_run_folder_of_another_recipe_is_rejected(submit, fake, is_queued):
 
 
 def test_pending_local_jobs_are_active_only_with_a_driver(tmp_path):
-    cluster, stage = LocalCluster(), make_stage("a", 2, "note")
-    cluster.submit(tmp_path, [stage])
-    assert cluster.find_active(tmp_path, stage) == set()
+    cluster, array = LocalCluster(), make_array("a", 2, "note")
+    cluster.submit(tmp_path, [array])
+    assert cluster.find_active(tmp_path, array) == set()
     with FolderLock(jobs_folder(tmp_path)):
-        assert cluster.find_active(tmp_path, stage) == {0, 1}
+        assert cluster.find_active(tmp_path, array) == {0, 1}
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -148,4 +148,4 @@ def test_jobs_lists_each_folder_below_an_output_directory_once(submit, layout, c
     submit("1,2", layout)
     capsys.readouterr()
     assert main(["jobs", "o"]) == 0
-    assert [line.split("\t")[0] for line in capsys.readouterr().out.splitlines()] == [str(list_slots()["1_0"][0])]
+    assert [line.split("\t")[0] for line in capsys.readouterr().out.splitlines()] == [str(list_indices()["1_0"][0])]

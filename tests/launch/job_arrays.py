@@ -7,40 +7,40 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.launch.job_arrays import Cluster, Condition, JobArray
 from llama_c4.launch.settings.resources import read_resources
-from llama_c4.launch.stages import Cluster, Condition, Stage
 from tests.launch.slots import PREFIX
 
 
-def make_stage(
+def make_array(
     name: str,
-    num_slots: int,
+    num_jobs: int,
     call: str,
     *,
     after: tuple[str, ...] = (),
     condition: Condition = "ended",
     **resources: Any,
-) -> Stage:
+) -> JobArray:
     """Build a stage whose jobs call a function of `tests.launch.slots`."""
     launch = read_resources("slurm", resources, key="test")
-    return Stage(
-        name=name, num_slots=num_slots, call=f"{PREFIX}:{call}", after=after, condition=condition, resources=launch
+    return JobArray(
+        name=name, num_jobs=num_jobs, call=f"{PREFIX}:{call}", after=after, condition=condition, resources=launch
     )
 
 
-def states(cluster: Cluster, folder: Path, stages: Sequence[Stage]) -> dict[str, list[str]]:
+def states(cluster: Cluster, folder: Path, arrays: Sequence[JobArray]) -> dict[str, list[str]]:
     """Return stage name → states of its jobs."""
-    by_stage: dict[str, list[str]] = {}
-    for status in cluster.read_statuses(folder, stages):
-        by_stage.setdefault(status.stage, []).append(status.state)
-    return by_stage
+    by_array: dict[str, list[str]] = {}
+    for status in cluster.read_statuses(folder, arrays):
+        by_array.setdefault(status.array_name, []).append(status.state)
+    return by_array
 
 
-def run(cluster: Cluster, folder: Path, stages: Sequence[Stage]) -> dict[str, list[str]]:
+def run(cluster: Cluster, folder: Path, arrays: Sequence[JobArray]) -> dict[str, list[str]]:
     """Submit the stages, wait for them and return their final states, as one command would."""
-    cluster.submit(folder, stages)
-    cluster.wait(folder, stages)
-    return states(cluster, folder, stages)
+    cluster.submit(folder, arrays)
+    cluster.wait(folder, arrays)
+    return states(cluster, folder, arrays)
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 240) -> None:
@@ -51,6 +51,6 @@ def wait_until(condition: Callable[[], object], seconds: float = 240) -> None:
         time.sleep(0.2)
 
 
-def kinds(by_stage: dict[str, list[str]]) -> set[str]:
+def kinds(by_array: dict[str, list[str]]) -> set[str]:
     """Return the set of states that occur."""
-    return {state for stage_states in by_stage.values() for state in stage_states}
+    return {state for array_states in by_array.values() for state in array_states}

@@ -33,19 +33,19 @@ Condition = Literal["ended", "succeeded"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stage:
+class JobArray:
     """A job array and its dependencies.
 
     Attributes:
         name: Unique within the folder; letters, digits, `-` and `_`.
-        num_slots: Maximum number of jobs. Jobs for which plan.json has no work end immediately as `skipped`.
+        num_jobs: Maximum number of jobs. Jobs for which plan.json has no work end immediately as `skipped`.
         call: `module:function`. Each job calls `function(folder, stage, slot)`, which raises on failure.
         after: Names of the stages that this stage depends on.
         condition: The type of that dependency.
     """
 
     name: str
-    num_slots: int
+    num_jobs: int
     call: str
     after: tuple[str, ...] = ()
     condition: Condition = "ended"
@@ -53,20 +53,19 @@ class Stage:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SlotStatus:
+class JobStatus:
     """The current status of a job.
 
     Attributes:
         state: The state according to the files and the scheduler.
         job: The scheduler's job id, such as `123_7`; None before submission.
-        starts: Number of attempts.
     """
 
-    stage: str
-    slot: int
+    array_name: str
+    index: int
     state: JobState
     job: str | None = None
-    starts: int = 0
+    attempts: int = 0
     reason: str = ""
 
     @property
@@ -82,10 +81,10 @@ class Cluster(Protocol):
     is_local: bool
     """True if jobs run on this machine and start only while some process is in `wait`."""
 
-    def check_stages(self, stages: Sequence[Stage]) -> list[str]:
+    def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
         """Return one message per known reason why these stages would be rejected or could never start."""
 
-    def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
+    def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Submit the jobs that are not in the manifest yet. Repeated calls never queue a job twice.
 
         Failed and cancelled jobs are resubmitted, and so are the stages that they blocked. Jobs that succeeded, were
@@ -96,19 +95,19 @@ class Cluster(Protocol):
             TrainingError: The scheduler rejected a submission. The earlier submissions are in the manifest.
         """
 
-    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
+    def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
         """Read the status of every job from the scheduler and the files."""
 
-    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+    def find_active(self, folder: Path, array: JobArray) -> set[int]:
         """Return the slots of the jobs that are running, or that will start without any action by the user."""
 
-    def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
+    def cancel(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Cancel all jobs that have not ended."""
 
     def detach(self, folder: Path) -> None:
         """Let the jobs continue after this process exits."""
 
-    def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
+    def wait(self, folder: Path, arrays: Sequence[JobArray], *, log_prefix: str = "") -> None:
         """Block until every job has ended or must be resubmitted. Log each status change, prefixed by `log_prefix`."""
 
 
@@ -118,30 +117,30 @@ DONE_STATES = (*SUCCESSFUL_STATES, "diverged")
 TERMINAL_STATES = (*DONE_STATES, "failed", "cancelled")
 
 
-def find_blocker(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
+def find_blocker(array: JobArray, statuses: Sequence[JobStatus]) -> str:
     """Return the reason why a failed dependency keeps a stage from ever starting, or "" if it may still start.
 
     Args:
         statuses: The statuses of all jobs of all stages.
     """
-    if stage.condition != "succeeded":
+    if array.condition != "succeeded":
         return ""
     unsuccessful = [
         s
         for s in statuses
-        if s.stage in stage.after and s.state in TERMINAL_STATES and s.state not in SUCCESSFUL_STATES
+        if s.array_name in array.after and s.state in TERMINAL_STATES and s.state not in SUCCESSFUL_STATES
     ]
     return (
-        f"{unsuccessful[0].stage} did not succeed: job {unsuccessful[0].slot} {unsuccessful[0].state}"
+        f"{unsuccessful[0].array_name} did not succeed: job {unsuccessful[0].index} {unsuccessful[0].state}"
         if unsuccessful
         else ""
     )
 
 
-def is_ready(stage: Stage, statuses: Sequence[SlotStatus]) -> bool:
+def is_ready(array: JobArray, statuses: Sequence[JobStatus]) -> bool:
     """Check whether a stage's dependencies are satisfied."""
-    dependencies = [s for s in statuses if s.stage in stage.after]
-    return all(s.state in (TERMINAL_STATES if stage.condition == "ended" else SUCCESSFUL_STATES) for s in dependencies)
+    dependencies = [s for s in statuses if s.array_name in array.after]
+    return all(s.state in (TERMINAL_STATES if array.condition == "ended" else SUCCESSFUL_STATES) for s in dependencies)
 
 
 CLUSTERS = {
