@@ -43,7 +43,7 @@ class LineStudy:
         self, model: LanguageModel, probe_set: ProbeSet, weight_delta: Tensor, progress: MeasurementProgress
     ) -> None:
         self._model, self._objective, self._progress = model, Objective(model, probe_set), progress
-        self.settings: Mapping[str, Any] = {"probe_set": f"{probe_set.name}:{probe_set.digest[:16]}"}
+        self.settings: Mapping[str, Any] = {"probe_set": probe_set.label}
         self._weight_delta, self._blocks = weight_delta, build_parameter_blocks(self._objective.layout)
         updated = {name for name, step in self._objective.layout.named_views(weight_delta) if step.any()}
         self.parts = tuple(block or WHOLE_STEP for block, names in self._blocks.items() if updated.intersection(names))

@@ -17,7 +17,7 @@ import torch
 
 from llama_c4.analysis.alignment import AlignmentStudy
 from llama_c4.analysis.checkpoints import AnalyzedWeights, find_checkpoints, select_weights
-from llama_c4.analysis.curvature import CurvatureStudy, Threshold, build_threshold
+from llama_c4.analysis.curvature import CurvatureStudy, build_threshold
 from llama_c4.analysis.epoch_data import open_epoch
 from llama_c4.analysis.line_probe import LineStudy
 from llama_c4.analysis.measurement import Study, run_study
@@ -32,6 +32,7 @@ from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import load_probe_set, spread_set
 from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.dynamics.sharpness_searches import Threshold
 from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import build_run_model

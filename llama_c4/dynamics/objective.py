@@ -75,6 +75,11 @@ class ProbeSet:
                 digest.update(f"{sequence.shape[-1]}:".encode() + sequence.tobytes())
         return digest.hexdigest()
 
+    @property
+    def label(self) -> str:
+        """The name and the start of the digest, which identify the set in records."""
+        return f"{self.name}:{self.digest[:16]}"
+
     def halves(self) -> tuple[ProbeSet, ProbeSet]:
         """Split the set into even and odd batches, so that a trend along the set affects both halves equally.
 
@@ -148,6 +153,10 @@ class Objective:
         self.parameters: list[nn.Parameter] = list(named_parameters.values())
         self.size, self.dtype = self.layout.size, self.parameters[0].dtype
         self.device = self.parameters[0].device
+
+    def halves(self) -> list[Objective]:
+        """Build the objectives on the two halves of the probe set; see `ProbeSet.halves`."""
+        return [Objective(self.model, half, self.passes) for half in self.probe_set.halves()]
 
     def weights(self) -> Tensor:
         """Return a flat copy of the weights, [D]."""

@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.analysis.curvature import CurvatureStudy, Threshold
+from llama_c4.analysis.curvature import CurvatureStudy
 from llama_c4.analysis.measurement import Part
 from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.estimators.sharpness import Cube
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.dynamics.sharpness_searches import Threshold
 from tests.dynamics.cases import ragged_set, random_batch, trained_llama
 
 

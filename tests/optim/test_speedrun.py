@@ -16,7 +16,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import SpeedrunOptimConfig
 from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.recording.second_order import build_norm_ball
+from llama_c4.dynamics.sharpness_searches import build_norm_ball
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.lr_schedule import compute_momentum, rescale_steps
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state

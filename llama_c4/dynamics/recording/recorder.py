@@ -351,7 +351,7 @@ class DynamicsRecorder:
             "lr": snapshot.lr,
             "loss": snapshot.loss,
             "events": " ".join(events),
-            "probe_set": f"{probe_set.name}:{probe_set.digest[:16]}",
+            "probe_set": probe_set.label,
             "probe_targets": probe_set.num_targets,
             "dtype": str(self._parameters[0].dtype).removeprefix("torch."),
             **({} if self._config.hessian == "exact" else {"hessian": self._config.hessian}),

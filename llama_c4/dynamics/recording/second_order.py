@@ -9,30 +9,20 @@ not a mean, so it is computed on the full set and again on each half.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import numpy as np
 import torch
-from torch import Tensor, nn
 
-from llama_c4.dynamics.estimators.sharpness import (
-    Ball,
-    Cube,
-    SpectralBalls,
-    dual_norm,
-    norm_sharpness,
-    relative_sharpness,
-)
 from llama_c4.dynamics.estimators.spectrum import SpectralDensity, spectral_density
-from llama_c4.dynamics.flat_params import FlatLayout, by_layer, dot, norm
-from llama_c4.dynamics.lanczos import Extremes, extreme_eigenvalues
-from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
-from llama_c4.dynamics.objective import Objective
+from llama_c4.dynamics.flat_params import by_layer, dot, norm
+from llama_c4.dynamics.linear_operators import HookedOperator
+from llama_c4.dynamics.objective import Objective, SplitHalf
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
 from llama_c4.dynamics.recording.progress import ResumeState
-from llama_c4.optim.optimizer import get_rule, has_single_lr
-from llama_c4.optim.stability_threshold import compute_preconditioner_factor, compute_stability_scale
+from llama_c4.dynamics.sharpness_searches import Search, SharpnessSearches, Threshold, is_diagnostic
+from llama_c4.optim.optimizer import has_single_lr
 
 Scalars = dict[str, float]
 MAX_PRODUCTS = 40
@@ -102,9 +92,9 @@ def _measure_on_halves(
     probe_set = context.objective.probe_set
     if len(probe_set.batches) < 2:
         return derive_scalars(compute_forms(context.objective))
-    halves = probe_set.halves()
-    half_forms = [compute_forms(Objective(context.model, half, context.objective.passes)) for half in halves]
-    half_weights = [half.num_targets / probe_set.num_targets for half in halves]
+    halves = context.objective.halves()
+    half_forms = [compute_forms(half) for half in halves]
+    half_weights = [half.probe_set.num_targets / probe_set.num_targets for half in halves]
     full_scalars = derive_scalars(
         {key: sum(w * f[key] for w, f in zip(half_weights, half_forms, strict=True)) for key in half_forms[0]}
     )
@@ -112,110 +102,54 @@ def _measure_on_halves(
 
 
 def _add_split_half_errors(full: Scalars, even: Scalars, odd: Scalars) -> Scalars:
-    return full | {f"{key}_error": abs(even[key] - odd[key]) / 2 for key in full}
+    return full | {f"{key}_error": SplitHalf(full[key], even[key], odd[key]).error for key in full}
 
 
 def measure_sharpness(context: UpdateContext) -> StatisticResult:
-    """Measure the extreme Hessian eigenvalues and the optimizer's distance from the edge of stability."""
-    scalars, diagnostics = _run_searches(context, context.objective)
+    """Measure the extreme Hessian eigenvalues and the optimizer's distance from the edge of stability.
+
+    An extreme eigenvalue is not a mean over batches, so its error needs new searches on each half of the probe set.
+    """
+    threshold = Threshold.from_optimizer(context.optimizer, context.model, context.snapshot.lr)
+    searches = SharpnessSearches(threshold, TOLERANCE, MAX_PRODUCTS).select()
+    scalars, diagnostics = _run_searches(context, searches, context.objective)
     if len(context.objective.probe_set.batches) > 1:
-        halves, passes = context.objective.probe_set.halves(), context.objective.passes
-        half_results = [_run_searches(context, Objective(context.model, half, passes)) for half in halves]
+        half_results = [_run_searches(context, searches, half) for half in context.objective.halves()]
         scalars = _add_split_half_errors(scalars, *(half_scalars for half_scalars, _ in half_results))
         diagnostics[HVP_COUNT_KEY] += sum(half_diagnostics[HVP_COUNT_KEY] for _, half_diagnostics in half_results)
     return StatisticResult(scalars | diagnostics)
 
 
-def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars, Scalars]:
-    """Run the four iterative sharpness estimators, and return (estimates, convergence diagnostics)."""
+def _run_searches(
+    context: UpdateContext, searches: Mapping[str, Search], objective: Objective
+) -> tuple[Scalars, Scalars]:
+    """Run or resume the searches on one loss, and return (estimates, convergence diagnostics)."""
     hessian = HookedOperator(context.hessian(objective), context.before_hvp)
+
+    def run(search: Search, state: ResumeState) -> Scalars:
+        result = search(objective, hessian, state)
+        return result.scalars | {HVP_COUNT_KEY: float(result.num_hvps)}
+
     scalars, diagnostics = Scalars(), {HVP_COUNT_KEY: 0.0}
-    for search in (_extremes, _relative, _preconditioned, _norm):
-        # The function and class names are checkpoint keys: do not rename them.
-        name = f"{search.__name__} {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
-        result = dict(context.partial_result.get_or_compute(name, partial(search, context, objective, hessian)))
+    for name, search in searches.items():
+        checkpoint_key = _format_search_key(f"_{name}", context, objective)
+        result = dict(context.partial_result.get_or_compute(checkpoint_key, partial(run, search)))
         diagnostics[HVP_COUNT_KEY] += result.pop(HVP_COUNT_KEY, 0.0)
-        diagnostics |= {key: result.pop(key) for key in tuple(result) if key.endswith(("residual", "asymmetry"))}
+        diagnostics |= {key: result.pop(key) for key in tuple(result) if is_diagnostic(key)}
         scalars |= result
     return scalars, diagnostics
 
 
-def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
-    """Measure the largest and the smallest Hessian eigenvalue with the Lanczos algorithm."""
-    extremes, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
-    scalars = summarize_extremes(extremes)
-    if has_single_lr(context.optimizer):
-        scalars["sharpness/raw"] = extremes.top[0].value * context.snapshot.lr / 2
-    return scalars | {HVP_COUNT_KEY: float(extremes.products)}
-
-
-def summarize_extremes(extremes: Extremes) -> Scalars:
-    """Convert the Hessian's extreme eigenvalues and their residuals to scalars."""
-    scalars = {}
-    for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
-        for rank, ritz in enumerate(values, start=1):
-            scalars[f"extremes/{end}_{rank}"] = ritz.value
-            scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
-    return scalars | {"extremes/asymmetry": extremes.asymmetry}
-
-
-def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
-    """Measure the sharpness relative to the stability threshold. Returns {} if the threshold is unknown."""
-    try:
-        scale = compute_stability_scale(context.optimizer, objective.parameters)
-    except ValueError:
-        return {}
-    extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
-    shared_factor = compute_preconditioner_factor(context.optimizer, objective.parameters)
-    return summarize_relative(extremes, shared_factor) | {HVP_COUNT_KEY: float(extremes.products)}
-
-
-def summarize_relative(extremes: Extremes, factor: Tensor | float | None) -> Scalars:
-    """Convert the relative sharpness to scalars, with the preconditioned one if all parameters share `factor`."""
-    top = extremes.top[0]
-    scalars = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
-    if isinstance(factor, float):
-        scalars["sharpness/preconditioned"] = top.value / factor
-    return scalars | {"sharpness/relative_asymmetry": extremes.asymmetry}
-
-
-def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
-    """Measure the top eigenvalue of the preconditioned Hessian if the parameters differ in learning rate or momentum.
-
-    If they all share these values, this returns {}, and `_relative` derives the eigenvalue from its own result.
-    """
-    scale = compute_preconditioner_factor(context.optimizer, objective.parameters)
-    if not isinstance(scale, Tensor):
-        return {}
-    extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
-    return {
-        "sharpness/preconditioned": extremes.top[0].value,
-        "sharpness/preconditioned_residual": extremes.top[0].residual,
-        HVP_COUNT_KEY: float(extremes.products),
-    }
-
-
-def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: ResumeState) -> Scalars:
-    """Measure the generalized sharpness under the optimizer's norm. Returns {} except for sign descent and Muon.
-
-    The gradient is computed on the probe set, like the Hessian.
-    """
-    ball = build_norm_ball(context.optimizer, context.layout, objective.parameters)
-    if ball is None:
-        return {}
-    gradient = objective.gradient()
-    result = norm_sharpness(hessian, ball, starts=[gradient], random_starts=1, tolerance=TOLERANCE, state=state)
-    relative = context.snapshot.lr * result.value / (2 * dual_norm(ball, gradient))
-    return {"sharpness/norm": relative, HVP_COUNT_KEY: float(result.products)}
+def _format_search_key(name: str, context: UpdateContext, objective: Objective) -> str:
+    """Format the key under which checkpoints store a search's progress. It includes the HVP operator's class name."""
+    return f"{name} {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
 
 
 def measure_spectrum(context: UpdateContext) -> StatisticResult:
     """Estimate the Hessian's trace and spectral density by stochastic Lanczos quadrature."""
     objective = context.objective
     hessian = HookedOperator(context.hessian(objective), context.before_hvp)
-    state = context.partial_result.get_search_state(
-        f"spectrum {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
-    )
+    state = context.partial_result.get_search_state(_format_search_key("spectrum", context, objective))
     return summarize_density(spectral_density(hessian, samples=DENSITY_SAMPLES, steps=DENSITY_STEPS, state=state))
 
 
@@ -237,21 +171,3 @@ def summarize_density(density: SpectralDensity) -> StatisticResult:
         "spectrum/hessian_products": float(sum(len(sample_nodes) for sample_nodes, _ in density.samples)),
     }
     return StatisticResult(scalars, {f"spectrum/{name}": np.asarray(values) for name, values in arrays.items()})
-
-
-def build_norm_ball(
-    optimizer: torch.optim.Optimizer, layout: FlatLayout, parameters: Sequence[nn.Parameter]
-) -> Ball | None:
-    """Build the unit ball whose extreme points are the optimizer's updates at lr = 1 without momentum.
-
-    Returns None for optimizers other than sign descent and Muon, and if parameter groups have their own learning rates.
-    """
-    if (rule := get_rule(optimizer)) is None or not has_single_lr(optimizer):
-        return None
-    if rule.update_norm == "max":
-        return Cube()
-    if rule.update_norm == "spectral":
-        radii = rule.step_sizes(optimizer.param_groups)
-        named_parameters = zip(layout.slices, parameters, strict=True)
-        return SpectralBalls(layout, {name: radii[p] for name, p in named_parameters if p in radii})
-    return None
