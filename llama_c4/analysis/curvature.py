@@ -35,7 +35,7 @@ from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.linear_operators import DiagonalBlock, HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective, ProbeSet, SplitHalf
 from llama_c4.dynamics.recording.progress import MeasurementProgress, ResumeState
-from llama_c4.dynamics.recording.second_order import summarize_density
+from llama_c4.dynamics.recording.statistics import summarize_density
 from llama_c4.dynamics.sharpness_searches import Search, SharpnessSearches, Threshold, is_diagnostic
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import build_optimizer

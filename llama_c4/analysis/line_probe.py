@@ -16,8 +16,8 @@ from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
 from llama_c4.dynamics.estimators.line_probe import probe_line
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.context import build_parameter_blocks
-from llama_c4.dynamics.recording.first_order import summarize_line
 from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.dynamics.recording.statistics import summarize_line
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.storage.metrics.records import from_strict, to_strict
 

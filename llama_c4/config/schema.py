@@ -1161,6 +1161,23 @@ DynamicsName = Literal[
 HessianForm = Literal["exact", "finite_differences"]
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Needs:
+    """What a measurement of the dynamics needs. Checks and estimates read this without importing torch.
+
+    Attributes:
+        model_copies: Peak number of extra model-sized vectors, measured with torch's allocator.
+        probe_set: It evaluates the model on the probe set, configured for Hessian-vector products.
+        micro_batches: It uses the micro-batch gradients of a full-batch update instead, if there are any.
+        file: It saves a file with one value per parameter, or per token of the fixed set, instead of scalars.
+    """
+
+    model_copies: int
+    probe_set: bool = False
+    micro_batches: bool = False
+    file: Literal["parameters", "fixed_set"] | None = None
+
+
 @frozen
 class DynamicsConfig:
     """Measurements of the training dynamics.
@@ -1169,33 +1186,33 @@ class DynamicsConfig:
     20, 50, …) or null (never).
     """
 
-    norms: Cadence = observation()
+    norms: Annotated[Cadence, Needs(model_copies=10)] = observation()
     """How often to measure norms, cosine similarities and norm ratios. Full-batch runs also record the curvature and
     stability ratio along the previous update.
     """
-    noise: Cadence = observation()
+    noise: Annotated[Cadence, Needs(model_copies=14, probe_set=True, micro_batches=True)] = observation()
     """How often to measure the gradient noise scale. Full-batch runs use their own micro-batches, and other runs use
     the probe set (see probe_sequences).
     """
-    line: Cadence = observation()
+    line: Annotated[Cadence, Needs(model_copies=14, probe_set=True)] = observation()
     """How often to measure the loss at seven points along the update direction."""
-    curvature: Cadence = observation()
+    curvature: Annotated[Cadence, Needs(model_copies=14, probe_set=True)] = observation()
     """How often to measure the directional curvature along the update and along the gradient."""
-    blocks: Cadence = observation()
+    blocks: Annotated[Cadence, Needs(model_copies=14, probe_set=True)] = observation()
     """How often to measure the loss after updating each layer separately, and the cross-layer curvature."""
-    sharpness: Cadence = observation()
+    sharpness: Annotated[Cadence, Needs(model_copies=55, probe_set=True)] = observation()
     """How often to measure sharpness (the extreme Hessian eigenvalues) and the distance to the optimizer's edge of
     stability.
     """
-    spectrum: Cadence = observation()
+    spectrum: Annotated[Cadence, Needs(model_copies=30, probe_set=True)] = observation()
     """How often to estimate the trace and the spectral density of the Hessian."""
-    singular_values: Cadence = observation()
+    singular_values: Annotated[Cadence, Needs(model_copies=6)] = observation()
     """How often to measure the singular values of the weights, the gradient and the update."""
-    gradients: Cadence = observation()
+    gradients: Annotated[Cadence, Needs(model_copies=5, file="parameters")] = observation()
     """How often to save the gradient to a file."""
-    updates: Cadence = observation()
+    updates: Annotated[Cadence, Needs(model_copies=5, file="parameters")] = observation()
     """How often to save the weight change of an update to a file."""
-    token_losses: Cadence = observation()
+    token_losses: Annotated[Cadence, Needs(model_copies=5, file="fixed_set")] = observation()
     """How often to save the per-token losses of the fixed set to a file."""
     on_event: tuple[DynamicsName, ...] = observation()
     """Measurements that also run after an event: a loss spike (see loss_spike), a gradient reversal (the gradient
@@ -1217,6 +1234,15 @@ class DynamicsConfig:
     """Data type of saved gradients and updates. bfloat16 keeps 8 significant bits."""
     files_without: tuple[str, ...] = observation(before=())
     """Names of the model parameters to exclude from the saved gradients and updates, to save disk space."""
+
+
+DYNAMICS_NEEDS: dict[str, Needs] = {
+    name: needs
+    for name, info in cast("Any", DynamicsConfig).__pydantic_fields__.items()
+    for needs in info.metadata
+    if isinstance(needs, Needs)
+}
+"""The measurements among the `dynamics` settings."""
 
 
 @frozen

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Literal
 
 from llama_c4.config.schema import (
+    DYNAMICS_NEEDS,
     ModelConfig,
     TrainerConfig,
 )
@@ -28,17 +29,6 @@ CUBLAS_BYTES = 32 << 20
 """Size of the cuBLAS workspace."""
 ACCUMULATOR_BYTES = {"float32": 4, "compensated": 8, "float64": 8, "int64": 8}
 """Bytes per parameter for each value of `trainer.accumulator`."""
-LANCZOS_VECTORS, DENSITY_VECTORS = 41, 16
-"""Lanczos vectors stored to estimate the top Hessian eigenvalue, and the Hessian's spectral density, in training."""
-DYNAMICS_COPIES = {
-    **dict.fromkeys(("gradients", "updates", "token_losses"), 5),
-    "singular_values": 6,
-    "norms": 10,
-    **dict.fromkeys(("noise", "line", "curvature", "blocks"), 14),
-    "spectrum": 14 + DENSITY_VECTORS,
-    "sharpness": 14 + LANCZOS_VECTORS,
-}
-"""Peak number of extra model-sized vectors for each `dynamics` setting, measured with torch's allocator."""
 
 
 def num_parameters(config: ModelConfig) -> int:
@@ -148,5 +138,5 @@ def estimate_additional_memory_bytes(
     element_bytes = PARAMETER_BYTES[precision]
     accumulator_bytes = ACCUMULATOR_BYTES[trainer.accumulator] if trainer.is_full_batch else 0
     return (
-        accumulator_bytes + element_bytes * max((DYNAMICS_COPIES[name] for name in measured), default=0)
+        accumulator_bytes + element_bytes * max((DYNAMICS_NEEDS[name].model_copies for name in measured), default=0)
     ) * num_parameters(config)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_memory
-from llama_c4.config.schema import CustomOptimConfig, RunConfig
+from llama_c4.config.schema import DYNAMICS_NEEDS, CustomOptimConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
@@ -100,5 +100,6 @@ def estimate_dynamics_bytes(config: RunConfig) -> int:
     num_stored = num_parameters(config.model) - num_excluded
     vector_bytes = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_stored
     loss_bytes = get_token_dtype(config.model.vocab_size).itemsize * (config.data.fixed_tokens or 0)
-    files = ((dynamics.gradients, vector_bytes), (dynamics.updates, vector_bytes), (dynamics.token_losses, loss_bytes))
+    file_bytes = {"parameters": vector_bytes, "fixed_set": loss_bytes}
+    files = [(getattr(dynamics, name), file_bytes[needs.file]) for name, needs in DYNAMICS_NEEDS.items() if needs.file]
     return sum(size * sum(is_due(cadence, update) for update in updates) for cadence, size in files if cadence)

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import DYNAMICS_NEEDS, RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
 from llama_c4.model.custom import EXTRA_STATE, CustomModel
@@ -34,8 +34,6 @@ MAX_PADDING = 256
 """Extra logits that count as padding of the vocabulary, even if they exceed a tenth of it."""
 ALLOW_NONCAUSAL = "allow_noncausal"
 """Attribute with which a module declares that it is slightly non-causal by design. The error becomes a warning."""
-FIRST_ORDER_DYNAMICS = frozenset({"norms", "singular_values", "gradients", "updates", "token_losses"})
-"""The `dynamics` settings that never switch the model to its twice-differentiable implementation."""
 
 
 def check_custom_model(config: RunConfig, runtime: Runtime) -> Runtime:
@@ -258,7 +256,7 @@ class _ModelCheck:
 
     def _check_second_derivatives(self) -> None:
         dynamics = self._config.dynamics
-        if not (names := [name for name in list_measured_dynamics(dynamics) if name not in FIRST_ORDER_DYNAMICS]):
+        if not (names := [name for name in list_measured_dynamics(dynamics) if DYNAMICS_NEEDS[name].probe_set]):
             return
         try:
             with use_hvp_backend(dynamics.hessian, self._model.eval()):  # runs a self-check on entry

@@ -23,6 +23,7 @@ from llama_c4.config.identity import (
     run_folder,
     select_settings,
 )
+from llama_c4.config.schema import DYNAMICS_NEEDS
 
 # A change of every recipe setting that a c4 run with AdamW and cosine has.
 RECIPE_CHANGES = {
@@ -47,9 +48,8 @@ OTHER_CHANGES = {
     "evaluation.batch_size": "1", "evaluation.full_at_end": "false", "evaluation.per_worker": "false",
     "evaluation.forward_tolerance": "0.1", "evaluation.sampled_train_tokens": "10240",
     "evaluation.samples": "0", "evaluation.context_length": "512",
-    "dynamics.norms": "1", "dynamics.noise": "1", "dynamics.line": "log", "dynamics.blocks": "5",
-    "dynamics.curvature": "5", "dynamics.sharpness": "log", "dynamics.spectrum": "5",
-    "dynamics.singular_values": "5", "dynamics.gradients": "5", "dynamics.updates": "5", "dynamics.on_event": "[line]",
+    **{f"dynamics.{name}": "5" for name, needs in DYNAMICS_NEEDS.items() if needs.file != "fixed_set"},
+    "dynamics.line": "log", "dynamics.on_event": "[line]",
     "dynamics.loss_spike": "1", "dynamics.probe_sequences": "5", "dynamics.probe_batch_size": "5",
     "dynamics.stored_dtype": "float32", "dynamics.hessian": "finite_differences",
     "dynamics.files_without": "[x]",

@@ -15,11 +15,11 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, DistributedPasses, PassResult
-from llama_c4.dynamics.recording.recorder import STATISTICS
+from llama_c4.dynamics.recording.statistics import STATISTICS
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.torch_modes import preserve_state
 from tests.dynamics.cases import dense_hessian, ragged_set, random_batch, relative_error
-from tests.dynamics.recording.test_first_order import build_context
+from tests.dynamics.recording.test_statistics import build_context
 from tests.tiny_training import bitwise_equal, weights
 from tests.warm_start import WarmStart
 
@@ -49,7 +49,9 @@ def measure(ranks: Ranks) -> dict[str, Any]:
             for backend, hessian in HVP_BACKENDS.items():
                 with passes.measuring(partial(use_hvp_backend, backend, model)):
                     for name in ("noise", "line", "curvature", "blocks"):
-                        results[f"{backend} {name}"] = STATISTICS[name](replace(context, hessian=hessian)).scalars
+                        results[f"{backend} {name}"] = (
+                            STATISTICS[name].measure(replace(context, hessian=hessian)).scalars
+                        )
             with passes.measuring(partial(use_hvp_backend, "exact", model)):
                 results["product"] = DoubleBackward(context.objective)(context.weight_delta)
     ranks.agree()

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from llama_c4.config.schema import RunConfig
-from llama_c4.dynamics.recording import second_order
+from llama_c4.dynamics.recording import statistics
 from tests.emulated_gpu.comparison import LLAMA, Gpus, assert_exit, measure_difference, train, train_on_gpus
 from tests.end_to_end.training.test_dynamics import without_times
 from tests.end_to_end.training.test_dynamics_on_ranks import assert_close, read_files
@@ -22,7 +22,7 @@ OVERRIDES = [
     *("runtime.precision=float64", "dynamics=archive", "dynamics.probe_sequences=2", "dynamics.spectrum=null"),
     *("dynamics.stored_dtype=float32", "dynamics.blocks=null", "training.total_updates=3", "training.epoch_updates=3"),
 ]
-SHORT_SEARCHES = patch.object(second_order, "MAX_PRODUCTS", 2)
+SHORT_SEARCHES = patch.object(statistics, "MAX_PRODUCTS", 2)
 
 
 def train_with_short_searches(config: RunConfig) -> int:

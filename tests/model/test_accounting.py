@@ -6,15 +6,14 @@ import subprocess
 import sys
 from collections.abc import Callable
 from itertools import accumulate
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 import torch
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.schema import DynamicsName, LlamaConfig, ModelConfig, SpeedrunConfig, WindowConfig
+from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig, WindowConfig
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.recording import second_order
 from llama_c4.model import accounting
 from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama, build_model
@@ -216,11 +215,6 @@ def test_accumulator_sizes_match_the_estimate(name: str) -> None:
     state = ACCUMULATORS[name]([torch.zeros(1000)], 1).state_dict()
     sums = [tensor for key in ("sums", "lost") for tensor in state.get(key, [])]
     assert sum(tensor.nbytes for tensor in sums) == 1000 * accounting.ACCUMULATOR_BYTES[name]
-
-
-def test_lanczos_vector_count_matches_the_estimate() -> None:
-    assert second_order.MAX_PRODUCTS + 1 == accounting.LANCZOS_VECTORS
-    assert set(accounting.DYNAMICS_COPIES) == set(get_args(DynamicsName))
 
 
 def test_accounting_does_not_import_torch() -> None:

@@ -11,11 +11,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from fractions import Fraction
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 from pydantic import ValidationError
 
-from llama_c4.config.schema import DynamicsName, PositiveInt, frozen
+from llama_c4.config.schema import DYNAMICS_NEEDS, PositiveInt, frozen
 from llama_c4.config.validation.messages import translate_validation_error
 
 _TARGET_KEYS = ("total_tokens", "epoch_tokens")
@@ -91,7 +91,7 @@ def drop_archive(tree: dict[str, Any], overridden: Collection[str], *, dynamics:
         dynamics: The selected file of the `dynamics` group.
     """
     if dynamics == "archive" and "dynamics" not in overridden:
-        disabled_measurements: dict[str, Any] = {**dict.fromkeys(get_args(DynamicsName)), "on_event": []}
+        disabled_measurements: dict[str, Any] = {**dict.fromkeys(DYNAMICS_NEEDS), "on_event": []}
         tree["dynamics"].update(
             {name: value for name, value in disabled_measurements.items() if f"dynamics.{name}" not in overridden}
         )

@@ -16,19 +16,19 @@ from dataclasses import is_dataclass
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, cast, get_args
+from typing import Any, cast
 
 from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import (
+    DYNAMICS_NEEDS,
     C4FilesConfig,
     ConstantConfig,
     CustomModelConfig,
     CustomOptimConfig,
     CustomScheduleConfig,
     DynamicsConfig,
-    DynamicsName,
     FilesConfig,
     MarkovConfig,
     RunConfig,
@@ -242,7 +242,7 @@ def check_measurements(config: RunConfig) -> Iterator[str]:
 
 def list_measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
     """List the `dynamics` measurements that run periodically or after an event (`dynamics.on_event`)."""
-    schedules = {name: getattr(dynamics, name) for name in get_args(DynamicsName)}
+    schedules = {name: getattr(dynamics, name) for name in DYNAMICS_NEEDS}
     return [name for name, schedule in schedules.items() if schedule is not None or name in dynamics.on_event]
 
 
@@ -371,7 +371,9 @@ def check_data_parallel(config: RunConfig) -> Iterator[str]:
 
 def measures_micro_batches(trainer: TrainerConfig, dynamics: DynamicsConfig) -> bool:
     """Check whether a measurement needs the gradient of every micro-batch of a full-batch update."""
-    return trainer.is_full_batch and "noise" in list_measured_dynamics(dynamics)
+    return trainer.is_full_batch and any(
+        DYNAMICS_NEEDS[name].micro_batches for name in list_measured_dynamics(dynamics)
+    )
 
 
 def check_matrix_optimizer(config: RunConfig) -> Iterator[str]:

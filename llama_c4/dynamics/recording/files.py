@@ -9,10 +9,6 @@
 
 An update's files are written atomically and before its row. A resumed run deletes everything recorded after its
 checkpoint and measures those updates again, so each row appears exactly once.
-
-Units of the values in dynamics/scalars.jsonl.
-
-Weights are dimensionless, so gradients and curvature have the unit of the loss. A "target" is a predicted token.
 """
 
 from __future__ import annotations
@@ -30,6 +26,7 @@ from torch import Tensor
 from llama_c4.config.errors import TrainingError
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import save_probe_set
+from llama_c4.dynamics.recording.statistics import DIMENSIONLESS, NATS, STATISTICS
 from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, make_folder, remove_temp_files
 from llama_c4.storage.checkpoint.paths import (
     ARRAYS_FOLDER,
@@ -44,6 +41,13 @@ from llama_c4.storage.metrics.sinks import JsonlSink
 
 FOLDERS = (ARRAYS_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 
+_HEADER_UNITS = {
+    "update": DIMENSIONLESS,
+    "lr": DIMENSIONLESS,
+    "loss": NATS,
+    "targets": "targets",
+    "probe_targets": "targets",
+}
 _UPDATE_FILE_PATTERN = re.compile(r"update_(\d+)\.\w+")
 
 
@@ -82,7 +86,8 @@ class DynamicsFiles:
     def add_row(self, record: Record) -> None:
         """Append a row. A failed write leaves no partial row."""
         if self._scalars is None:
-            text = json.dumps(UNITS, indent=1) + "\n"
+            units = {prefix: unit for statistic in STATISTICS.values() for prefix, unit in statistic.units.items()}
+            text = json.dumps(_HEADER_UNITS | units, indent=1) + "\n"
             self._write(UNITS_FILE.parent, UNITS_FILE.name, lambda file: file.write(text.encode()))
             self._scalars = JsonlSink(self.scalars)
         self._scalars.write(record)
@@ -133,44 +138,3 @@ class DynamicsFiles:
 def has_dynamics_files(run_dir: Path) -> bool:
     """Check whether the run folder contains dynamics files, including any from before a resume."""
     return any((run_dir / name).exists() for name in (SCALARS_FILE.parent, *FOLDERS))
-
-
-NATS = "nats/target"
-DIMENSIONLESS = "1"
-"""Unit of ratios, cosines, fractions, flags, counts and distances in weight space."""
-
-UNITS = {
-    "update": DIMENSIONLESS,
-    "lr": DIMENSIONLESS,
-    "loss": NATS,
-    "targets": "targets",
-    "probe_targets": "targets",
-    "norm/": DIMENSIONLESS,
-    "norm/grad": NATS,
-    "cos/": DIMENSIONLESS,
-    "ratio/": DIMENSIONLESS,
-    "secant/": NATS,
-    **dict.fromkeys(("secant/stability_ratio", "secant/a_star", "secant/ascent"), DIMENSIONLESS),
-    "gns/": DIMENSIONLESS,
-    "gns/b_simple": "targets",
-    "gns/b_simple_sequences": "sequences",
-    "gns/micro_batch_targets": "targets",
-    "gns/trace": "nats^2/target",
-    **dict.fromkeys(("gns/squared_gradient", "gns/alignment_deviation"), "(nats/target)^2"),
-    "line/": NATS,
-    **dict.fromkeys(("line/stability_ratio", "line/a_star", "line/ascent", "line/beyond_grid"), DIMENSIONLESS),
-    "curv/": NATS,
-    **dict.fromkeys(("curv/stability_ratio", "curv/grad_times_lr", "curv/cross_share"), DIMENSIONLESS),
-    **dict.fromkeys(("curv/hessian_products", "curv/within_hessian_products"), DIMENSIONLESS),
-    "extremes/": NATS,
-    "extremes/asymmetry": DIMENSIONLESS,
-    "sharpness/": DIMENSIONLESS,
-    "spectrum/": DIMENSIONLESS,
-    "spectrum/trace": NATS,
-    "spec/sv/": DIMENSIONLESS,
-    "spec/sv/grad/": NATS,
-    **dict.fromkeys(
-        (f"spec/sv/grad/{rank}" for rank in ("stable_rank", "effective_rank", "participation")), DIMENSIONLESS
-    ),
-}
-"""Key prefix → unit. The longest matching prefix applies."""

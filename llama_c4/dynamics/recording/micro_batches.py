@@ -1,11 +1,9 @@
 """Per-tensor summary statistics of an update's micro-batch gradients. The gradients themselves are not stored.
 
+In data-parallel full-batch training, each rank computes the rows of its own micro-batches. Rank 0 collects them before
+it measures an update or saves a checkpoint, so the rows in a checkpoint do not depend on the world size.
+
 Notation: n = number of micro-batches.
-
-Micro-batch statistics of the data-parallel ranks other than 0, for the gradient noise of full-batch training.
-
-Each rank computes the rows of its own micro-batches. Rank 0 collects them before it measures an update or saves a
-checkpoint, so the rows in a checkpoint do not depend on the world size.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from torch import Tensor, nn
 from llama_c4.config.schema import DynamicsConfig
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.passes import Passes, PassResult
-from llama_c4.dynamics.recording.cadence import is_due
+from llama_c4.dynamics.recording.cadence import needs_micro_batches
 from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient
 from llama_c4.training_plan import Update
 
@@ -130,7 +128,7 @@ class MicroBatchObserver:
         self._gradients: dict[int, Tensor] = {}  # update number → gradient [D], for at most one update
 
     def _needs_rows(self, number: int) -> bool:
-        return "noise" in self._config.on_event or is_due(self._config.noise, number)
+        return needs_micro_batches(self._config, number)
 
     def should_observe(self, update: Update) -> bool:
         return self._needs_rows(update.number) or self._needs_rows(update.number + 1)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,32 +24,18 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.config.schema import DynamicsConfig
+from llama_c4.config.schema import DYNAMICS_NEEDS, DynamicsConfig
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, dot
 from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, Passes
-from llama_c4.dynamics.recording.cadence import is_due
-from llama_c4.dynamics.recording.context import Statistic, StatisticResult, UpdateContext
+from llama_c4.dynamics.recording.cadence import list_due, needs_micro_batches
+from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext
 from llama_c4.dynamics.recording.files import DynamicsFiles
-from llama_c4.dynamics.recording.first_order import (
-    build_secant,
-    measure_blocks,
-    measure_line,
-    measure_noise,
-    measure_norms,
-    measure_singular_values,
-)
 from llama_c4.dynamics.recording.micro_batches import MicroBatchObserver, MicroBatchRows
 from llama_c4.dynamics.recording.progress import MeasurementProgress, PartialResult, ResumeState
-from llama_c4.dynamics.recording.second_order import (
-    DENSITY_SAMPLES,
-    DENSITY_STEPS,
-    measure_curvature,
-    measure_sharpness,
-    measure_spectrum,
-)
+from llama_c4.dynamics.recording.statistics import STATISTICS, build_secant
 from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient, swap_weights
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.optimizer import set_lr
@@ -58,19 +45,6 @@ from llama_c4.storage.checkpoint.paths import GRADIENTS_FOLDER, UPDATES_FOLDER
 from llama_c4.storage.metrics.records import Record
 from llama_c4.training_plan import Progress, Update
 
-STATISTICS: dict[str, Statistic] = {
-    "norms": measure_norms,
-    "noise": measure_noise,
-    "line": measure_line,
-    "curvature": measure_curvature,
-    "blocks": measure_blocks,
-    "sharpness": measure_sharpness,
-    "spectrum": measure_spectrum,
-    "singular_values": measure_singular_values,
-}
-"""Statistic for each `dynamics.*` setting, in the order of the keys in a row of scalars.jsonl."""
-FILE_SETTINGS = ("gradients", "updates", "token_losses")
-"""The `dynamics.*` settings that write a file instead of scalars."""
 AVERAGE_DECAY = 0.9
 """Decay of the exponential moving averages: a window of about ten measurements."""
 
@@ -156,24 +130,13 @@ class DynamicsRecorder:
 
         Cosine similarities and secant curvature estimates compare a measured update with its predecessor.
         """
-        return bool(
-            self._list_possible_measurements(update.number) or self._list_possible_measurements(update.number + 1)
-        )
-
-    def _list_possible_measurements(self, number: int) -> list[str]:
-        """List the settings that are scheduled for this update or that an event (a loss spike, say) could trigger."""
-        events = self._config.on_event
-        return [
-            name
-            for name in (*STATISTICS, *FILE_SETTINGS)
-            if name in events or is_due(getattr(self._config, name), number)
-        ]
+        return any(list_due(self._config, number, after_event=True) for number in (update.number, update.number + 1))
 
     def after_micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         """Record a micro-batch gradient's norms and its alignment with the previous update's gradient."""
-        if "noise" not in self._list_possible_measurements(update.number):
+        if not needs_micro_batches(self._config, update.number):
             return
         with self._timed_overhead("noise"):
             previous, number = self._snapshot, update.number
@@ -212,7 +175,7 @@ class DynamicsRecorder:
 
     def should_measure(self, update: Update) -> bool:
         """Check whether the update may need measuring. Events are only detected later, in `measure`."""
-        return bool(self._list_possible_measurements(update.number))
+        return bool(list_due(self._config, update.number, after_event=True))
 
     def measure(self, engine: object, progress: Progress) -> None:
         """Measure the last update, then write its files and finally its row.
@@ -227,13 +190,10 @@ class DynamicsRecorder:
         self._collect_rows()
         with self._timed("norms"):
             events = self._detect_events(snapshot) if self._config.on_event else []
-        due_by_name = {
-            name: is_due(getattr(self._config, name), snapshot.number) for name in (*STATISTICS, *FILE_SETTINGS)
-        }
-        names = [name for name, due in due_by_name.items() if due or (events and name in self._config.on_event)]
-        if names:
+        if names := list_due(self._config, snapshot.number, after_event=bool(events)):
             self._record(snapshot, names, events)
-        self._mean_loss = snapshot.loss if self._mean_loss is None else _update_ema(self._mean_loss, snapshot.loss)
+        mean, loss = self._mean_loss, snapshot.loss
+        self._mean_loss = loss if mean is None else AVERAGE_DECAY * mean + (1 - AVERAGE_DECAY) * loss
         self._release(snapshot)
 
     def _release(self, snapshot: Snapshot) -> None:
@@ -259,17 +219,8 @@ class DynamicsRecorder:
         failed: list[str] = []
         set_lr(self._run.optimizer, snapshot.lr)  # changes the learning rate only if the run has just resumed
         with preserve_state(self._model), swap_weights(self._parameters, self._layout, snapshot.weights):
-            if pending := [name for name in names if name in STATISTICS and name not in self._results]:
-                context = self._build_context(snapshot)
-                # Switching backends runs a self-check, which would dominate the cost of cheap statistics like norms.
-                backend = partial(use_hvp_backend, self._config.hessian, self._model)
-                with self._run.passes.measuring(backend) if _needs_forward_pass(pending, context) else nullcontext():
-                    for name in pending:
-                        self._raise_if_stopped()
-                        num_hvps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
-                        self._progress.begin(f"{name} of update {snapshot.number}", steps=num_hvps)
-                        with self._timed(name), self._skip_on_error(name, snapshot.number, failed):
-                            self._results[name] = STATISTICS[name](context)
+            if pending := [name for name in STATISTICS if name in names and name not in self._results]:
+                self._measure_statistics(self._build_context(snapshot), pending, failed)
             if "token_losses" in names:
                 with self._timed("token_losses"), self._skip_on_error("token_losses", snapshot.number, failed):
                     losses = self._run.token_losses(self._model, self._partial_result.get_search_state("token_losses"))
@@ -286,6 +237,19 @@ class DynamicsRecorder:
             self._files.add_row(row)
             self.num_rows_written += 1
         self._show(row)
+
+    def _measure_statistics(self, context: UpdateContext, names: Sequence[str], failed: list[str]) -> None:
+        number, has_micro_batches = context.snapshot.number, context.micro_batches is not None
+        all_needs = [DYNAMICS_NEEDS[name] for name in names]
+        runs_model = any(needs.probe_set and not (needs.micro_batches and has_micro_batches) for needs in all_needs)
+        # Switching backends runs a self-check, which would dominate the cost of cheap statistics like norms.
+        backend = partial(use_hvp_backend, self._config.hessian, self._model)
+        with self._run.passes.measuring(backend) if runs_model else nullcontext():
+            for name in names:
+                self._raise_if_stopped()
+                self._progress.begin(f"{name} of update {number}", steps=STATISTICS[name].num_hvps)
+                with self._timed(name), self._skip_on_error(name, number, failed):
+                    self._results[name] = STATISTICS[name].measure(context)
 
     @contextmanager
     def _skip_on_error(self, name: str, update: int, failed: list[str]) -> Iterator[None]:
@@ -326,21 +290,17 @@ class DynamicsRecorder:
         if arrays:
             tensor_names = np.array(list(self._layout.slices))
             self._files.write_arrays(snapshot.number, {"tensors": tensor_names, **arrays})
-        dtype = getattr(torch, self._config.stored_dtype)
-        for name, folder, vector in (
-            ("gradients", GRADIENTS_FOLDER, snapshot.gradient),
-            ("updates", UPDATES_FOLDER, snapshot.change),
-        ):
-            if name in names and vector is not None:
-                named_tensors = self._layout.named_views(vector.to(dtype))
-                selected = {
-                    tensor_name: tensor
-                    for tensor_name, tensor in named_tensors
-                    if tensor_name not in self._config.files_without
-                }
-                if name == "updates":  # rebuilding a state dict from the updates needs every name of a tied tensor
-                    selected |= {alias: selected[tied].clone() for alias, tied in self._aliases if tied in selected}
-                self._files.write_tensors(folder, snapshot.number, selected)
+        if "gradients" in names:
+            self._write_vector(GRADIENTS_FOLDER, snapshot.number, snapshot.gradient)
+        if "updates" in names and snapshot.change is not None:
+            # Rebuilding a state dict from the updates needs every name of a tied tensor.
+            self._write_vector(UPDATES_FOLDER, snapshot.number, snapshot.change, self._aliases)
+
+    def _write_vector(self, folder: Path, number: int, vector: Tensor, aliases: Sequence[tuple[str, str]] = ()) -> None:
+        views = self._layout.named_views(vector.to(getattr(torch, self._config.stored_dtype)))
+        tensors = {name: view for name, view in views if name not in self._config.files_without}
+        tensors |= {alias: tensors[tied].clone() for alias, tied in aliases if tied in tensors}
+        self._files.write_tensors(folder, number, tensors)
 
     def _build_row_header(self, snapshot: Snapshot, events: Collection[str]) -> dict[str, Any]:
         probe_set = self._run.probe_set()
@@ -418,13 +378,3 @@ class DynamicsRecorder:
         )
         self._noise.load_state_dict(state["noise"])
         self._mean_loss, self._seconds = state["mean_loss"], dict(state["seconds"])
-
-
-def _needs_forward_pass(names: Collection[str], context: UpdateContext) -> bool:
-    """Check whether any statistic needs to evaluate the model, rather than only the captured update."""
-    snapshot_only = {"norms", "singular_values"} | ({"noise"} if context.micro_batches is not None else set())
-    return not snapshot_only.issuperset(names)
-
-
-def _update_ema(mean: float, value: float) -> float:
-    return AVERAGE_DECAY * mean + (1 - AVERAGE_DECAY) * value

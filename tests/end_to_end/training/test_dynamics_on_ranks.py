@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from llama_c4.config.compose import compose_config
-from llama_c4.dynamics.recording import second_order
+from llama_c4.dynamics.recording import statistics
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.run.train import run_training
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
@@ -51,7 +51,7 @@ def train(ranks: Ranks, arguments: list[str], stop_in: int | str | None = None) 
     with (
         patch.object(FullBatchEngine, "accumulate", accumulate_and_stop),
         patch.object(MeasurementProgress, "step", count_product),
-        patch.object(second_order, "MAX_PRODUCTS", 2),
+        patch.object(statistics, "MAX_PRODUCTS", 2),
     ):
         return run_training(compose_config(arguments), stop=stop)
 

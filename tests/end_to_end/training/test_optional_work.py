@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from llama_c4.commands.main import main
-from llama_c4.dynamics.recording.recorder import STATISTICS
+from llama_c4.dynamics.recording.statistics import STATISTICS, Statistic
 from tests.end_to_end.runs import assert_same, final_parts
 
 
@@ -24,7 +24,8 @@ def test_run_stays_finished_if_text_samples_fail(error, code, micro, tmp_path, m
 
 @pytest.mark.slow
 def test_failing_statistic_does_not_change_training(micro, tmp_path, monkeypatch):
-    monkeypatch.setitem(STATISTICS, "singular_values", Mock(side_effect=torch.linalg.LinAlgError("no convergence")))
+    failing = Statistic(Mock(side_effect=torch.linalg.LinAlgError("no convergence")), units={})
+    monkeypatch.setitem(STATISTICS, "singular_values", failing)
     assert main(["train", *micro, "run.name=plain"]) == 0
     assert main(["train", *micro, "dynamics=basic", "dynamics.singular_values=10"]) == 0
     run = tmp_path / "runs/micro"

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import copy
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from typing import get_args
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -12,22 +15,25 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.compose import compose_config
+from llama_c4.config.schema import DYNAMICS_NEEDS, DynamicsName
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
 from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.recording import second_order
-from llama_c4.dynamics.recording.context import Statistic, StatisticResult, UpdateContext
-from llama_c4.dynamics.recording.first_order import (
+from llama_c4.dynamics.recording import statistics
+from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext
+from llama_c4.dynamics.recording.progress import PartialResult
+from llama_c4.dynamics.recording.statistics import (
     measure_blocks,
+    measure_curvature,
     measure_line,
     measure_noise,
     measure_norms,
+    measure_sharpness,
     measure_singular_values,
+    measure_spectrum,
 )
-from llama_c4.dynamics.recording.progress import PartialResult
-from llama_c4.dynamics.recording.second_order import measure_curvature, measure_sharpness, measure_spectrum
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.elementwise import Sign
@@ -135,7 +141,7 @@ def test_preconditioned_sharpness_with_per_group_momentum() -> None:
     assert measure_sharpness(context).scalars["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
 
 
-def run_with_stops(statistic: Statistic, context: UpdateContext) -> StatisticResult:
+def run_with_stops(statistic: Callable[[UpdateContext], StatisticResult], context: UpdateContext) -> StatisticResult:
     """Run a statistic that is stopped before every fourth Hessian-vector product and resumed from its saved state."""
     polls, stops = iter(range(10_000)), 0
 
@@ -171,7 +177,7 @@ def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
 
 @pytest.mark.slow
 def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(second_order, "DENSITY_STEPS", 10)
+    monkeypatch.setattr(statistics, "DENSITY_STEPS", 10)
     uninterrupted, values = measure_spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())
     error = uninterrupted.scalars["spectrum/trace_error"]
     assert abs(uninterrupted.scalars["spectrum/trace"] - float(values.sum())) < 4 * error < abs(float(values.sum()))
@@ -251,3 +257,23 @@ def test_a_step_of_pure_decay_has_no_rest_although_bank_matrices_are_frozen() ->
     snapshot = replace(context.snapshot, weights=weights, gradient=weights, change=change)
     context = replace(context, model=model, objective=objective, optimizer=optimizer, snapshot=snapshot, previous=None)
     assert measure_norms(context).scalars["norm/update_without_decay"] == pytest.approx(0, abs=1e-12)
+
+
+def test_every_measurement_setting_is_a_statistic_or_saves_a_file() -> None:
+    assert set(DYNAMICS_NEEDS) == set(get_args(DynamicsName))
+    assert set(statistics.STATISTICS) == {name for name, needs in DYNAMICS_NEEDS.items() if not needs.file}
+
+
+def test_memory_estimates_cover_the_lanczos_bases() -> None:
+    copies = {
+        name: needs.model_copies - DYNAMICS_NEEDS["curvature"].model_copies for name, needs in DYNAMICS_NEEDS.items()
+    }
+    assert (copies["sharpness"], copies["spectrum"]) == (statistics.MAX_PRODUCTS + 1, statistics.DENSITY_STEPS + 1)
+
+
+@pytest.mark.parametrize("name", [name for name in statistics.STATISTICS if not DYNAMICS_NEEDS[name].probe_set])
+def test_statistic_without_the_probe_set_never_runs_the_model_and_has_units(name: str) -> None:
+    context, statistic = build_context(), statistics.STATISTICS[name]
+    with patch.object(type(context.model), "loss_sum", side_effect=AssertionError):
+        keys = statistic.measure(context).scalars
+    assert keys and [key for key in keys if not key.startswith(tuple(statistic.units))] == []

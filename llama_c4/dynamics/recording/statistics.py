@@ -1,8 +1,7 @@
-"""Per-update statistics based on gradients and losses: norms, gradient noise, line probes and singular values.
+"""The statistics that training records: a function for each, and the table `STATISTICS` at the end.
 
-A block is a group of parameters: one layer, or the whole model. A line probe evaluates the loss at several points along
-the update, on a fixed sample of training batches (the probe set). A secant estimates the curvature along an update from
-the full-batch gradients before and after it.
+A block is a group of parameters: one layer, or the whole model. The sampling error of a curvature is the split-half
+error: half the difference between its values on the two halves of the probe set.
 
 Notation: D = number of parameters.
 """
@@ -10,7 +9,8 @@ Notation: D = number of parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -18,8 +18,9 @@ import torch
 from torch import Tensor
 
 from llama_c4.dynamics.estimators.directional_curvature import Secant
-from llama_c4.dynamics.estimators.gradient_noise import NoiseScale, measure_anti_alignment, noise_scale
+from llama_c4.dynamics.estimators.gradient_noise import measure_anti_alignment, noise_scale
 from llama_c4.dynamics.estimators.line_probe import Line, LineFit, probe_blocks, probe_line
+from llama_c4.dynamics.estimators.spectrum import SpectralDensity, spectral_density
 from llama_c4.dynamics.estimators.tensor_statistics import (
     cosine,
     ratio,
@@ -29,7 +30,8 @@ from llama_c4.dynamics.estimators.tensor_statistics import (
     tensor_dots,
 )
 from llama_c4.dynamics.flat_params import by_kind, by_layer, dot, norm
-from llama_c4.dynamics.objective import Objective
+from llama_c4.dynamics.linear_operators import HookedOperator
+from llama_c4.dynamics.objective import Objective, SplitHalf
 from llama_c4.dynamics.passes import PassResult
 from llama_c4.dynamics.recording.context import (
     WHOLE_MODEL,
@@ -39,9 +41,24 @@ from llama_c4.dynamics.recording.context import (
     format_key,
 )
 from llama_c4.dynamics.recording.micro_batches import MicroBatchRows, MicroBatchStats
-from llama_c4.dynamics.recording.second_order import measure_block_curvature
+from llama_c4.dynamics.recording.progress import ResumeState
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
-from llama_c4.optim.optimizer import compute_decay_rates
+from llama_c4.dynamics.sharpness_searches import Search, SharpnessSearches, Threshold, is_diagnostic
+from llama_c4.optim.optimizer import compute_decay_rates, has_single_lr
+
+Scalars = dict[str, float]
+MAX_PRODUCTS = 40
+"""Maximum Hessian-vector products (HVPs) per eigenvalue search. Each HVP stores a model-sized Lanczos vector."""
+TOLERANCE = 1e-2
+"""Residual tolerance relative to the largest eigenvalue. An eigenvalue's relative error is about its square."""
+HVP_COUNT_KEY = "sharpness/hessian_products"
+DENSITY_SAMPLES, DENSITY_STEPS = 4, 15
+"""Number of random vectors for the spectral density, and Lanczos steps per vector."""
+GRID_POINTS = 400
+"""Number of points at which the spectral density is evaluated."""
+KERNEL_WIDTH = 0.3
+"""Standard deviation of the density's Gaussian kernel, as a fraction of the mean spacing of one sample's nodes."""
+
 
 # --- norms, cosines, ratios -------------------------------------------------------------------------------------------
 
@@ -79,11 +96,8 @@ def _measure_without_decay(context: UpdateContext) -> dict[str, float]:
     views = zip(context.layout.views(step_without_decay), context.layout.views(context.weights), rates, strict=True)
     for step_view, weight, rate in views:
         step_view.add_(weight * rate)
-    squared_norm, slope = (
-        dot(step_without_decay, step_without_decay),
-        dot(step_without_decay, context.snapshot.gradient),
-    )
-    descent_cosine = cosine(-slope, squared_norm, dot(context.snapshot.gradient, context.snapshot.gradient))
+    gradient, squared_norm = context.snapshot.gradient, dot(step_without_decay, step_without_decay)
+    descent_cosine = cosine(-dot(step_without_decay, gradient), squared_norm, dot(gradient, gradient))
     return {"norm/update_without_decay": math.sqrt(squared_norm), "cos/update_descent_without_decay": descent_cosine}
 
 
@@ -98,16 +112,24 @@ def _compare_with_previous(
         "cos/update_prevupdate": (context.weight_delta, previous.change, squared_norms["update"]),
     }
     for key, (vector, previous_vector, current_squares) in pairs.items():
-        cross_dots, previous_squares = (
-            tensor_dots(layout, vector, previous_vector),
-            tensor_dots(layout, previous_vector, previous_vector),
-        )
+        cross_dots = tensor_dots(layout, vector, previous_vector)
+        previous_squares = tensor_dots(layout, previous_vector, previous_vector)
         for block, names in build_parameter_blocks(layout).items():
             scalars[format_key(key, block)] = cosine(
                 *(math.fsum(d[n] for n in names) for d in (cross_dots, current_squares, previous_squares))
             )
     if context.is_full_batch:
-        scalars |= _build_secant_scalars(build_secant(context.snapshot, previous))
+        secant = build_secant(context.snapshot, previous)
+        scalars |= {
+            "secant/stability_ratio": secant.stability_ratio,
+            "secant/a_star": secant.a_star,
+            "secant/curvature": secant.curvature,
+            "secant/directional_smoothness": secant.directional_smoothness,
+            "secant/smoothness": secant.smoothness,
+            "secant/third_derivative": secant.third_derivative,
+            "secant/slope": secant.slopes[0],
+            "secant/ascent": float(secant.is_ascent),
+        }
     return scalars
 
 
@@ -120,19 +142,6 @@ def build_secant(snapshot: Snapshot, previous: Snapshot) -> Secant:
         update_norm=norm(previous.change),
         gradient_change=norm(snapshot.gradient - previous.gradient),
     )
-
-
-def _build_secant_scalars(secant: Secant) -> dict[str, float]:
-    return {
-        "secant/stability_ratio": secant.stability_ratio,
-        "secant/a_star": secant.a_star,
-        "secant/curvature": secant.curvature,
-        "secant/directional_smoothness": secant.directional_smoothness,
-        "secant/smoothness": secant.smoothness,
-        "secant/third_derivative": secant.third_derivative,
-        "secant/slope": secant.slopes[0],
-        "secant/ascent": float(secant.is_ascent),
-    }
 
 
 # --- gradient noise ---------------------------------------------------------------------------------------------------
@@ -157,7 +166,10 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
         scale = noise_scale(squared_norms, micro_batches.num_targets, squared_mean)
         if block == WHOLE_MODEL:
             context.noise.add(scale)
-        scalars |= _build_noise_scale_scalars(scale, block)
+        b_simple, trace = format_key("gns/b_simple", block), format_key("gns/trace", block)
+        scalars |= {b_simple: scale.b_simple, f"{b_simple}_error": scale.b_simple_error}
+        scalars |= {trace: scale.trace, f"{trace}_error": scale.trace_error}
+        scalars[format_key("gns/squared_gradient", block)] = scale.squared_gradient
         # Also report the noise scale relative to this update's exact gradient, which needs no bias correction.
         if micro_batches is context.micro_batches:
             key, denominator = format_key("gns/b_simple_of_set", block), squared_mean or math.nan
@@ -187,17 +199,6 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
         "micro/alignment": micro_batches.alignments.sum(axis=1),
     }
     return StatisticResult(scalars, arrays)
-
-
-def _build_noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float]:
-    b_simple, trace = format_key("gns/b_simple", block), format_key("gns/trace", block)
-    return {
-        b_simple: scale.b_simple,
-        f"{b_simple}_error": scale.b_simple_error,
-        trace: scale.trace,
-        f"{trace}_error": scale.trace_error,
-        format_key("gns/squared_gradient", block): scale.squared_gradient,
-    }
 
 
 def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStats, Tensor]:
@@ -278,7 +279,151 @@ def measure_blocks(context: UpdateContext) -> StatisticResult:
     scalars = {"line/interaction": changes.interaction, "line/interaction_error": changes.errors["interaction"]}
     for block, change in changes.blocks.items():
         scalars |= {f"line/change/{block}": change, f"line/change/{block}_error": changes.errors[block]}
-    return StatisticResult(scalars | measure_block_curvature(context))
+    return StatisticResult(scalars | _measure_block_curvature(context))
+
+
+# --- directional curvature --------------------------------------------------------------------------------------------
+
+
+def measure_curvature(context: UpdateContext) -> StatisticResult:
+    """Measure the curvature along the update and the gradient, the stability ratio and the predicted loss change."""
+    step, gradient, lr = context.weight_delta, context.snapshot.gradient, context.snapshot.lr
+    squared_norms = {"update": norm(step) ** 2, "grad": norm(gradient) ** 2}
+
+    def compute_forms(objective: Objective) -> Scalars:
+        step_form, gradient_form = context.hessian(objective).quadratic_forms([step, gradient])
+        return {"slope": dot(objective.gradient(), step), "update": step_form, "grad": gradient_form}
+
+    def derive_scalars(values: Mapping[str, float]) -> Scalars:
+        slope, update_form = values["slope"], values["update"]
+        normalized = {
+            f"curv/{name}": values[name] / squared_norms[name] if squared_norms[name] else math.nan
+            for name in squared_norms
+        }
+        return normalized | {
+            "curv/slope": slope,
+            "curv/update_quadratic": update_form,
+            "curv/stability_ratio": update_form / (-2 * slope) if slope < 0 else math.nan,
+            "curv/predicted_change": slope + update_form / 2,
+            **({"curv/grad_times_lr": lr * normalized["curv/grad"]} if has_single_lr(context.optimizer) else {}),
+        }
+
+    return StatisticResult(_measure_on_halves(context, compute_forms, derive_scalars) | {"curv/hessian_products": 2.0})
+
+
+def _measure_block_curvature(context: UpdateContext) -> Scalars:
+    """Measure u_B'H u_B for each layer's update u_B, and the fraction of u'Hu that comes from cross-layer terms."""
+    layout = context.layout
+    layer_updates = {block: layout.masked(context.weight_delta, names) for block, names in by_layer(layout).items()}
+
+    def compute_forms(objective: Objective) -> Scalars:
+        values = context.hessian(objective).quadratic_forms([context.weight_delta, *layer_updates.values()])
+        return dict(zip(("", *layer_updates), values, strict=True))
+
+    def derive_scalars(values: Mapping[str, float]) -> Scalars:
+        within = {format_key("curv/within", block): values[block] for block in layer_updates}
+        full_form = values[""]
+        return within | {"curv/cross_share": 1 - math.fsum(within.values()) / full_form if full_form else math.nan}
+
+    return _measure_on_halves(context, compute_forms, derive_scalars) | {
+        "curv/within_hessian_products": 1.0 + len(layer_updates)
+    }
+
+
+def _measure_on_halves(
+    context: UpdateContext,
+    compute_forms: Callable[[Objective], Scalars],
+    derive_scalars: Callable[[Mapping[str, float]], Scalars],
+) -> Scalars:
+    """Compute scalars from means over the probe set, with split-half errors if the set has several batches.
+
+    The halves give both the full value and its error, without extra HVPs.
+    """
+    probe_set = context.objective.probe_set
+    if len(probe_set.batches) < 2:
+        return derive_scalars(compute_forms(context.objective))
+    halves = context.objective.halves()
+    half_forms = [compute_forms(half) for half in halves]
+    half_weights = [half.probe_set.num_targets / probe_set.num_targets for half in halves]
+    full_scalars = derive_scalars(
+        {key: sum(w * f[key] for w, f in zip(half_weights, half_forms, strict=True)) for key in half_forms[0]}
+    )
+    return _add_split_half_errors(full_scalars, *map(derive_scalars, half_forms))
+
+
+def _add_split_half_errors(full: Scalars, even: Scalars, odd: Scalars) -> Scalars:
+    return full | {f"{key}_error": SplitHalf(full[key], even[key], odd[key]).error for key in full}
+
+
+# --- sharpness and spectrum -------------------------------------------------------------------------------------------
+
+
+def measure_sharpness(context: UpdateContext) -> StatisticResult:
+    """Measure the extreme Hessian eigenvalues and the optimizer's distance from the edge of stability.
+
+    An extreme eigenvalue is not a mean over batches, so its error needs new searches on each half of the probe set.
+    """
+    threshold = Threshold.from_optimizer(context.optimizer, context.model, context.snapshot.lr)
+    searches = SharpnessSearches(threshold, TOLERANCE, MAX_PRODUCTS).select()
+    scalars, diagnostics = _run_searches(context, searches, context.objective)
+    if len(context.objective.probe_set.batches) > 1:
+        half_results = [_run_searches(context, searches, half) for half in context.objective.halves()]
+        scalars = _add_split_half_errors(scalars, *(half_scalars for half_scalars, _ in half_results))
+        diagnostics[HVP_COUNT_KEY] += sum(half_diagnostics[HVP_COUNT_KEY] for _, half_diagnostics in half_results)
+    return StatisticResult(scalars | diagnostics)
+
+
+def _run_searches(
+    context: UpdateContext, searches: Mapping[str, Search], objective: Objective
+) -> tuple[Scalars, Scalars]:
+    """Run or resume the searches on one loss, and return (estimates, convergence diagnostics)."""
+    hessian = HookedOperator(context.hessian(objective), context.before_hvp)
+
+    def run(search: Search, state: ResumeState) -> Scalars:
+        result = search(objective, hessian, state)
+        return result.scalars | {HVP_COUNT_KEY: float(result.num_hvps)}
+
+    scalars, diagnostics = Scalars(), {HVP_COUNT_KEY: 0.0}
+    for name, search in searches.items():
+        checkpoint_key = _format_search_key(f"_{name}", context, objective)
+        result = dict(context.partial_result.get_or_compute(checkpoint_key, partial(run, search)))
+        diagnostics[HVP_COUNT_KEY] += result.pop(HVP_COUNT_KEY, 0.0)
+        diagnostics |= {key: result.pop(key) for key in tuple(result) if is_diagnostic(key)}
+        scalars |= result
+    return scalars, diagnostics
+
+
+def _format_search_key(name: str, context: UpdateContext, objective: Objective) -> str:
+    """Format the key under which checkpoints store a search's progress. It includes the HVP operator's class name."""
+    return f"{name} {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
+
+
+def measure_spectrum(context: UpdateContext) -> StatisticResult:
+    """Estimate the Hessian's trace and spectral density by stochastic Lanczos quadrature."""
+    objective = context.objective
+    hessian = HookedOperator(context.hessian(objective), context.before_hvp)
+    state = context.partial_result.get_search_state(_format_search_key("spectrum", context, objective))
+    return summarize_density(spectral_density(hessian, samples=DENSITY_SAMPLES, steps=DENSITY_STEPS, state=state))
+
+
+def summarize_density(density: SpectralDensity) -> StatisticResult:
+    """Convert a spectral density to scalars with standard errors, and to a smoothed curve on a grid."""
+    mean, negative = density.mean(lambda nodes: nodes), density.mean(lambda nodes: (nodes < 0).double())
+    nodes = torch.cat([sample_nodes for sample_nodes, _ in density.samples])
+    span = float(nodes.max() - nodes.min()) or 1.0
+    width = KERNEL_WIDTH * span / max(len(sample_nodes) for sample_nodes, _ in density.samples)
+    bounds = float(nodes.min()) - 3 * width, float(nodes.max()) + 3 * width
+    grid = torch.linspace(*bounds, GRID_POINTS, dtype=torch.float64)
+    curve, error = density.smooth(grid, width=width)
+    arrays = {"grid": grid, "density": curve} | ({"density_error": error} if len(density.samples) > 1 else {})
+    scalars = {
+        "spectrum/trace": mean.value * density.size,
+        "spectrum/trace_error": mean.error * density.size,
+        "spectrum/negative_share": negative.value,
+        "spectrum/negative_share_error": negative.error,
+        "spectrum/hessian_products": float(sum(len(sample_nodes) for sample_nodes, _ in density.samples)),
+    }
+    return StatisticResult(scalars, {f"spectrum/{name}": np.asarray(values) for name, values in arrays.items()})
 
 
 # --- singular values --------------------------------------------------------------------------------------------------
@@ -318,3 +463,72 @@ def _iter_matrices(context: UpdateContext, vector: Tensor, name: str) -> Iterato
         yield tensor.flatten(0, -3)[torch.tensor(banks[name], device=tensor.device) != 0]
     elif not banks and tensor.dim() == 2:
         yield tensor
+
+
+# --- the table --------------------------------------------------------------------------------------------------------
+
+
+NATS, DIMENSIONLESS = "nats/target", "1"
+"""Weights are dimensionless, so gradients and curvature have the unit of the loss, nats per predicted token."""
+
+
+@dataclass(frozen=True)
+class Statistic:
+    """A statistic that training records. Its setting in `DynamicsConfig` declares what it `Needs`.
+
+    Attributes:
+        measure: Computes the statistic for one update.
+        units: Key prefix → unit, for units.json. The longest matching prefix applies.
+        num_hvps: Number of HVPs, for progress messages; None if it is not known in advance.
+    """
+
+    measure: Callable[[UpdateContext], StatisticResult]
+    units: Mapping[str, str]
+    num_hvps: int | None = None
+
+
+def _dimensionless(prefix: str, *names: str) -> dict[str, str]:
+    return {prefix + name: DIMENSIONLESS for name in names}
+
+
+STATISTICS = {
+    "norms": Statistic(
+        measure_norms,
+        {"norm/": DIMENSIONLESS, "norm/grad": NATS, "cos/": DIMENSIONLESS, "ratio/": DIMENSIONLESS, "secant/": NATS}
+        | _dimensionless("secant/", "stability_ratio", "a_star", "ascent"),
+    ),
+    "noise": Statistic(
+        measure_noise,
+        {
+            "gns/": DIMENSIONLESS,
+            "gns/b_simple": "targets",
+            "gns/b_simple_sequences": "sequences",
+            "gns/micro_batch_targets": "targets",
+            "gns/trace": "nats^2/target",
+            **dict.fromkeys(("gns/squared_gradient", "gns/alignment_deviation"), "(nats/target)^2"),
+        },
+    ),
+    "line": Statistic(
+        measure_line, {"line/": NATS} | _dimensionless("line/", "stability_ratio", "a_star", "ascent", "beyond_grid")
+    ),
+    "curvature": Statistic(
+        measure_curvature,
+        {"curv/": NATS} | _dimensionless("curv/", "stability_ratio", "grad_times_lr", "hessian_products"),
+    ),
+    "blocks": Statistic(
+        measure_blocks,
+        {"line/": NATS, "curv/": NATS} | _dimensionless("curv/", "cross_share", "within_hessian_products"),
+    ),
+    "sharpness": Statistic(
+        measure_sharpness, {"extremes/": NATS, "extremes/asymmetry": DIMENSIONLESS, "sharpness/": DIMENSIONLESS}
+    ),
+    "spectrum": Statistic(
+        measure_spectrum, {"spectrum/": DIMENSIONLESS, "spectrum/trace": NATS}, DENSITY_SAMPLES * DENSITY_STEPS
+    ),
+    "singular_values": Statistic(
+        measure_singular_values,
+        {"spec/sv/": DIMENSIONLESS, "spec/sv/grad/": NATS}
+        | _dimensionless("spec/sv/grad/", "stable_rank", "effective_rank", "participation"),
+    ),
+}
+"""The statistic of each `dynamics.*` setting that does not save a file, in the order of a row of scalars.jsonl."""
