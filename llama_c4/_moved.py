@@ -15,6 +15,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 MOVED = {
+    "llama_c4.analysis.shares": "llama_c4.analysis.jobs",
     "llama_c4.benchmark": "llama_c4.tools.benchmark",
     "llama_c4.campaign": "llama_c4.launch.campaign",
     "llama_c4.physics": "llama_c4.tools.physics",

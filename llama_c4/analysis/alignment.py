@@ -1,27 +1,26 @@
 """Alignment of gradient noise and other directions with the Hessian at one checkpoint.
 
-Let ḡ and H be the gradient and Hessian of the mean loss over one epoch, which here means a fixed number of training
-tokens. There are three kinds of directions:
+Let ḡ and H be the gradient and Hessian of the mean loss over one virtual epoch. There are three kinds of directions:
 
     noise       v_k = g_k - ḡ, where g_k is the gradient of the k-th sampled batch, of the size used in training
     random      Rademacher vectors (independent elements ±1)
     consensus   e_i = x_i - x̄, the deviation of worker i's weights from the workers' mean, with H evaluated at x̄
 
-For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.estimators.quadratic_forms`).
-Consensus errors exist only in decentralized training, where each worker is a replica of the model.
+For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `QuadraticForms`).
+For random directions, this quotient has the expectation tr H / D, the baseline for the other kinds.
 
-The computation is split into resumable work units (`Part`). Each unit is one pass over the epoch for a group of
-directions of one kind. It saves the number of finished sequences (under the key
-`num_blocks`) and a running sum per direction. Noise directions are not saved: a resumed unit recomputes their
-gradients, which is about 3% of its work.
+Each part is one pass over the epoch for a group of directions of one kind. It saves the number of finished sequences
+(under the key `num_blocks`) and a running sum per direction. Noise directions are not saved: a resumed part recomputes
+their gradients, which is about 3% of its work.
 
 Notation: D = number of parameters.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from statistics import fmean
 from typing import Any
 
@@ -29,10 +28,10 @@ import torch
 from torch import Tensor
 
 from llama_c4.analysis.epoch_data import Epoch
-from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
+from llama_c4.analysis.measurement import MeasurementResult, Part, PartProgress
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.estimators.spectrum import summarize
+from llama_c4.dynamics.estimators.spectrum import Estimate
 from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import Hessian
@@ -48,8 +47,51 @@ _ROUNDING_ULPS = 10
 DirectionStats = list[dict[str, float]]
 
 
-class AlignmentStudy:
-    """Analysis of v'Hv along noise, random and consensus directions. Implements the `Study` protocol.
+@dataclass(frozen=True, kw_only=True)
+class QuadraticForms:
+    """Summary of v'Hv over a family of n directions. The field names are keys in analysis files.
+
+    Attributes:
+        num_directions: n.
+        form: Σ v'Hv / n, signed.
+        form_error: Standard error of `form` across directions; NaN for a single direction.
+        curvature: Σ v'Hv / Σ |v|²; None if all directions are zero.
+        curvature_error: First-order (delta method) standard error of `curvature`.
+        norm: Σ |v| / n.
+    """
+
+    num_directions: int
+    form: float
+    form_error: float
+    curvature: float | None
+    curvature_error: float | None
+    norm: float
+
+
+def summarize(forms: Sequence[float], squared_norms: Sequence[float]) -> QuadraticForms:
+    """Summarize the quadratic forms of a family of directions.
+
+    Args:
+        forms: v'Hv for each direction.
+        squared_norms: |v|² for each direction.
+    """
+    curvature = curvature_error = None
+    if mean_square := fmean(squared_norms):
+        curvature = fmean(forms) / mean_square
+        residuals = [form - curvature * square for form, square in zip(forms, squared_norms, strict=True)]
+        curvature_error = Estimate.from_samples(residuals).error / mean_square
+    return QuadraticForms(
+        num_directions=len(forms),
+        form=fmean(forms),
+        form_error=Estimate.from_samples(forms).error,
+        curvature=curvature,
+        curvature_error=curvature_error,
+        norm=fmean(map(math.sqrt, squared_norms)),
+    )
+
+
+class AlignmentMeasurement:
+    """The `Measurement` of v'Hv along noise, random and consensus directions.
 
     Args:
         model: Holds the checkpoint's weights. Call `run` inside `use_hvp_backend` for this model.
@@ -97,7 +139,7 @@ class AlignmentStudy:
         self.parts = tuple(self._part_indices)
 
     def run(self, name: str, part: Part) -> None:
-        """Accumulate v'Hv over the epoch for the directions of one work unit, saving its progress in `part`."""
+        """Accumulate v'Hv over the epoch for the directions of one part, saving its progress in `part`."""
         indices, num_sequences = self._part_indices[name], self._epoch.num_sequences
         saved = part.read() or {"num_blocks": 0, "sums": [0.0] * len(indices)}
         if saved["num_blocks"] == num_sequences:
@@ -113,7 +155,7 @@ class AlignmentStudy:
             saved["num_blocks"] += len(batch.tokens)
             part.save(saved, is_done=saved["num_blocks"] == num_sequences)
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
+    def collect(self, progress: Mapping[str, PartProgress]) -> MeasurementResult | None:
         """Summarize each kind as KIND/form, KIND/curvature and the other fields of `QuadraticForms`."""
         if any(saved.get("num_blocks") != self._epoch.num_sequences for saved in progress.values()):
             return None
@@ -128,7 +170,7 @@ class AlignmentStudy:
             if kind == "noise":
                 record["noise/batch_gradient_norm"] = fmean(entry["gradient_norm"] for entry in stats)
                 record["noise/gradient_norm"] = stats[0]["mean_gradient_norm"]
-        return StudyResult(record)
+        return MeasurementResult(record)
 
     def _build_directions(self, kind: str, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
         """Build the direction vectors [D] and the statistics that are saved for each."""

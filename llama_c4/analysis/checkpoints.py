@@ -77,8 +77,7 @@ class AnalyzedWeights:
         name: `model`, `mean` or a worker name such as `worker_002`.
         update: Number of completed updates; 0 if it is unknown.
         weights: Tensors by name, on the CPU.
-        workers: In decentralized training, the weights of each worker (model replica). Empty unless `weights`
-            is the workers' mean.
+        workers: The weights of each worker. Empty unless `weights` is the workers' mean.
         folder: Output folder for the results.
     """
 

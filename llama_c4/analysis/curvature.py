@@ -1,4 +1,4 @@
-"""Curvature and gradient noise of the loss at one checkpoint, measured on fixed batches (the probe set).
+"""Curvature and gradient noise of the loss at one checkpoint, measured on the probe set.
 
     extremes    largest and smallest eigenvalues of the Hessian H, and the top eigenvalue of each layer's diagonal block
     sharpness   top eigenvalue relative to the optimizer's stability threshold (see `dynamics.sharpness_searches`)
@@ -8,8 +8,8 @@
 
 Quantities that are also recorded during training use the same keys (see `dynamics.recording`). The `_error` of an
 eigenvalue or curvature is its sampling error: half the difference between its values on the two halves of the probe set
-(the split-half error). An eigenvalue's `_residual` measures solver convergence. The computation is split into resumable
-work units (`Part`). Each runs one estimator on the whole set or on one half, in a single process.
+(the split-half error). An eigenvalue's `_residual` measures solver convergence. Each part runs one estimator on the
+whole set or on one half, in a single process.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
+from llama_c4.analysis.measurement import MeasurementResult, Part, PartProgress
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import CustomScheduleConfig, ParamGroupConfig, RunConfig
@@ -53,8 +53,8 @@ JsonScalars = dict[str, Any]
 """JSON-serializable results: scalars, and arrays as lists."""
 
 
-class CurvatureStudy:
-    """Analysis of the Hessian spectrum, sharpness and gradient noise. Implements the `Study` protocol.
+class CurvatureMeasurement:
+    """The `Measurement` of the Hessian spectrum, sharpness and gradient noise.
 
     Args:
         model: Holds the checkpoint's weights. Call `run` inside `use_hvp_backend` for this model.
@@ -105,7 +105,7 @@ class CurvatureStudy:
         self.parts = (*self._searches, *self._single_pass_parts)
 
     def run(self, name: str, part: Part) -> None:
-        """Compute one work unit unless it is already done, resuming it if it was interrupted."""
+        """Compute one part unless it is already done, resuming it if it was interrupted."""
         if part.read():
             return
         self._progress.begin(f"{self.name}, {name}")
@@ -115,8 +115,8 @@ class CurvatureStudy:
         with part.open_search_state() as state:
             part.save(to_strict(self._searches[name](state)), is_done=True)
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
-        """Merge the results of all work units and add split-half errors."""
+    def collect(self, progress: Mapping[str, PartProgress]) -> MeasurementResult | None:
+        """Merge the results of all parts and add split-half errors."""
         if not all(progress.values()):
             return None
         results = {name: from_strict(result) for name, result in progress.items()}
@@ -138,7 +138,7 @@ class CurvatureStudy:
                 # A half may have fewer eigenvalues than requested.
                 if all(key in half for half in halves) and not is_diagnostic(key):
                     scalars[f"{key}_error"] = SplitHalf(value, halves[0][key], halves[1][key]).error
-        return StudyResult(scalars, arrays)
+        return MeasurementResult(scalars, arrays)
 
     def _build_hessian(self, subset: str = "whole") -> MatVec:
         return HookedOperator(self._hessian_class(self._objectives[subset]), self._progress.step)

@@ -1,8 +1,7 @@
-"""One epoch of data for an analysis: the first training epoch, or as many tokens that the run never trained on.
+"""One virtual epoch of data for an analysis: the run's first, or as many tokens that the run never trained on.
 
-An epoch is a fixed number of training tokens, not a pass over the corpus. Sequences
-and batches are formed as in training. In decentralized training, N workers may share one data stream. Each
-then takes every N-th sequence of an update, so one update yields N batches.
+Sequences and batches are formed as in training. If N workers share one data stream, each takes every N-th sequence of
+an update, so one update yields N batches.
 
 Notation: N = number of workers that split each update, T = tokens per sequence.
 """

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from llama_c4.analysis.measurement import Part, PartProgress, StudyResult
+from llama_c4.analysis.measurement import MeasurementResult, Part, PartProgress
 from llama_c4.dynamics.estimators.line_probe import probe_line
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.context import build_parameter_blocks
@@ -22,11 +22,11 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.storage.metrics.records import from_strict, to_strict
 
 WHOLE_STEP = "whole"
-"""Name of the work unit (`Part`) that updates all layers together."""
+"""Name of the part that updates all layers together."""
 
 
-class LineStudy:
-    """Analysis of the loss along an update. Implements the `Study` protocol.
+class LineMeasurement:
+    """The `Measurement` of the loss along an update.
 
     Results use the same `line/` keys as measurements during training, with a `/BLOCK` suffix for a single block.
 
@@ -58,7 +58,7 @@ class LineStudy:
         result = summarize_line(probe_line(self._objective, step, self._model.token_losses), block)
         part.save(to_strict({**result.scalars, **{k: a.tolist() for k, a in result.arrays.items()}}), is_done=True)
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
+    def collect(self, progress: Mapping[str, PartProgress]) -> MeasurementResult | None:
         """Merge all line probes and add the interaction: the sum of per-block loss changes minus the joint change."""
         if not all(progress.values()):
             return None
@@ -66,4 +66,4 @@ class LineStudy:
         arrays = {key: np.array(value) for key, value in merged.items() if isinstance(value, list)}
         scalars = {key: value for key, value in merged.items() if key not in arrays}
         block_sum = math.fsum(scalars[f"line/change/{block}"] for block in self.parts if block != WHOLE_STEP)
-        return StudyResult(scalars | {"line/interaction": block_sum - scalars["line/change"]}, arrays)
+        return MeasurementResult(scalars | {"line/interaction": block_sum - scalars["line/change"]}, arrays)

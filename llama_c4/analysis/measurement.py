@@ -1,11 +1,8 @@
-"""The `Study` protocol, for one analysis of one checkpoint, and the functions that run a study.
+"""The `Measurement` protocol, for one kind of analysis of one checkpoint, and the functions that run it.
 
-A study is split into parts: resumable work units that separate processes can compute independently.
-
-Resumable work units ("parts") of an analysis, each with a folder that stores its progress.
-
-A process claims a part by locking its folder, and the lock is released if the process dies. The same command can
-therefore be started on any number of machines at any time. An interrupted part resumes from its last save.
+A measurement is split into parts: resumable work units, each with a folder that stores its progress. A process claims
+a part by locking its folder, and the lock is released if the process dies. The same command can therefore be started on
+any number of machines at any time. An interrupted part resumes from its last save.
 """
 
 from __future__ import annotations
@@ -28,124 +25,13 @@ from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.storage.metrics.records import to_strict
 
-
-@dataclass(frozen=True)
-class StudyResult:
-    """Final result of a study.
-
-    Attributes:
-        scalars: Values keyed by `group/name`, with any standard error under `group/name_error`.
-        arrays: Arrays keyed by `group/name`.
-    """
-
-    scalars: Mapping[str, Any]
-    arrays: Mapping[str, np.ndarray] = field(default_factory=dict)
-
-
-PartProgress = Mapping[str, Any]
-"""Saved progress of a part, as JSON values; initially empty."""
-
-
-class Study(Protocol):
-    """One analysis of one checkpoint."""
-
-    @property
-    def name(self) -> str:
-        """Prefix of the study's file names."""
-
-    @property
-    def settings(self) -> Mapping[str, Any]:
-        """JSON values of all settings that affect the result, other than the weights and the run's config."""
-
-    @property
-    def parts(self) -> Sequence[str]:
-        """Names of the study's parts."""
-
-    def run(self, name: str, part: Part) -> None:
-        """Compute the remaining work of a part, saving progress periodically."""
-
-    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
-        """Combine the saved progress of all parts into the result. Returns None if any part is unfinished."""
-
-
-def run_study(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
-    """Run all unfinished parts of a study that no other process has locked, then merge the results.
-
-    The result is `NAME_IDENTITY.json`, with arrays in a matching `.npz`. The identity hashes everything that affects
-    the result, so different settings or weights never overwrite an existing file.
-
-    Args:
-        study: The study to run.
-        folder: Output folder.
-        metadata: Leading fields of the JSON result, which identify the checkpoint, its weights and the run's settings.
-
-    Returns:
-        The path of the result, or None if other processes are still working on parts.
-    """
-    if not _build_result_path(study, folder, metadata).exists():
-        for name in study.parts:
-            run_part(study, name, folder, metadata)
-    return merge_parts(study, folder, metadata)
-
-
-def run_part(study: Study, name: str, folder: Path, metadata: Mapping[str, Any]) -> bool:
-    """Finish one part. Returns False if another process has locked it."""
-    part = Part(_build_result_path(study, folder, metadata).with_suffix(".parts") / name)
-    with part.try_lock() as acquired:
-        if acquired:
-            study.run(name, part)
-    return acquired
-
-
-def merge_parts(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
-    """Merge all parts and write the result. Returns its path, or None if other processes are not finished."""
-    result_path = _build_result_path(study, folder, metadata)
-    if result_path.exists():
-        return result_path
-    parts_dir = result_path.with_suffix(".parts")
-    result = study.collect({name: Part(parts_dir / name).read() for name in study.parts})
-    if result is None:
-        return None
-    record = {
-        "kind": study.name,
-        "identity": _compute_identity(study, metadata),
-        **metadata,
-        **to_strict(result.scalars),
-    }
-    with try_lock_folder(parts_dir) as acquired:  # several processes may finish at once
-        if acquired and not result_path.exists():
-            _write_result(result_path, {**record, "settings": dict(study.settings)}, result.arrays)
-    return result_path if result_path.exists() else None
-
-
-def _build_result_path(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path:
-    return folder / f"{study.name}_{_compute_identity(study, metadata)[:8]}.json"
-
-
-def _write_result(result_path: Path, record: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
-    """Write the arrays before the JSON record, whose existence marks the result as complete."""
-    if arrays:
-        path = result_path.with_suffix(".npz")
-        num_bytes = sum(array.nbytes for array in arrays.values())
-        with explain_write_errors(path, needed_bytes=num_bytes), atomic_write(path) as file:
-            np.savez(file, **arrays)  # type: ignore[arg-type]
-    write_json(result_path, record)
-
-
-def _compute_identity(study: Study, metadata: Mapping[str, Any]) -> str:
-    """Compute the SHA-256 hex digest of everything that affects the result, as canonical JSON."""
-    value = {"study": study.name, **metadata, "settings": study.settings}
-    text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
-    return hashlib.sha256(text.encode()).hexdigest()
-
-
 PROGRESS_FILE = "progress.json"
 SEARCH_FILE = "search.pt"
 SAVE_SECONDS = 30.0
 
 
 @contextmanager
-def try_lock_folder(folder: Path) -> Iterator[bool]:
+def _try_lock_folder(folder: Path) -> Iterator[bool]:
     """Create a folder if needed and try to lock it. Yields False if another process holds the lock.
 
     Raises:
@@ -186,7 +72,7 @@ class Part:
 
     def try_lock(self) -> AbstractContextManager[bool]:
         """Try to lock the part. The context manager yields False if another process holds the lock."""
-        return try_lock_folder(self._folder)
+        return _try_lock_folder(self._folder)
 
     @contextmanager
     def open_search_state(self) -> Iterator[ResumeState]:
@@ -211,3 +97,113 @@ class Part:
         if is_done or self._clock() - self._last_save_time > SAVE_SECONDS:
             write_json(self._folder / PROGRESS_FILE, progress)
             self._last_save_time = self._clock()
+
+
+@dataclass(frozen=True)
+class MeasurementResult:
+    """Final result of a measurement.
+
+    Attributes:
+        scalars: Values keyed by `group/name`, with any standard error under `group/name_error`.
+        arrays: Arrays keyed by `group/name`.
+    """
+
+    scalars: Mapping[str, Any]
+    arrays: Mapping[str, np.ndarray] = field(default_factory=dict)
+
+
+PartProgress = Mapping[str, Any]
+"""Saved progress of a part, as JSON values; initially empty."""
+
+
+class Measurement(Protocol):
+    """One analysis of one checkpoint."""
+
+    @property
+    def name(self) -> str:
+        """Prefix of the measurement's file names."""
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """JSON values of all settings that affect the result, other than the weights and the run's config."""
+
+    @property
+    def parts(self) -> Sequence[str]:
+        """Names of the measurement's parts."""
+
+    def run(self, name: str, part: Part) -> None:
+        """Compute the remaining work of a part, saving progress periodically."""
+
+    def collect(self, progress: Mapping[str, PartProgress]) -> MeasurementResult | None:
+        """Combine the saved progress of all parts into the result. Returns None if any part is unfinished."""
+
+
+def run_measurement(measurement: Measurement, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
+    """Run all unfinished parts of a measurement that no other process has locked, then merge the results.
+
+    The result is `NAME_IDENTITY.json`, with arrays in a matching `.npz`. The identity hashes everything that affects
+    the result, so different settings or weights never overwrite an existing file.
+
+    Args:
+        measurement: The measurement to run.
+        folder: Output folder.
+        metadata: Leading fields of the JSON result, which identify the checkpoint, its weights and the run's settings.
+
+    Returns:
+        The path of the result, or None if other processes are still working on parts.
+    """
+    if not _build_result_path(measurement, folder, metadata).exists():
+        for name in measurement.parts:
+            run_part(measurement, name, folder, metadata)
+    return merge_parts(measurement, folder, metadata)
+
+
+def run_part(measurement: Measurement, name: str, folder: Path, metadata: Mapping[str, Any]) -> bool:
+    """Finish one part. Returns False if another process has locked it."""
+    part = Part(_build_result_path(measurement, folder, metadata).with_suffix(".parts") / name)
+    with part.try_lock() as acquired:
+        if acquired:
+            measurement.run(name, part)
+    return acquired
+
+
+def merge_parts(measurement: Measurement, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
+    """Merge all parts and write the result. Returns its path, or None if other processes are not finished."""
+    result_path = _build_result_path(measurement, folder, metadata)
+    if result_path.exists():
+        return result_path
+    parts_dir = result_path.with_suffix(".parts")
+    result = measurement.collect({name: Part(parts_dir / name).read() for name in measurement.parts})
+    if result is None:
+        return None
+    record = {
+        "kind": measurement.name,
+        "identity": _compute_identity(measurement, metadata),
+        **metadata,
+        **to_strict(result.scalars),
+    }
+    with _try_lock_folder(parts_dir) as acquired:  # several processes may finish at once
+        if acquired and not result_path.exists():
+            _write_result(result_path, {**record, "settings": dict(measurement.settings)}, result.arrays)
+    return result_path if result_path.exists() else None
+
+
+def _build_result_path(measurement: Measurement, folder: Path, metadata: Mapping[str, Any]) -> Path:
+    return folder / f"{measurement.name}_{_compute_identity(measurement, metadata)[:8]}.json"
+
+
+def _write_result(result_path: Path, record: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
+    """Write the arrays before the JSON record, whose existence marks the result as complete."""
+    if arrays:
+        path = result_path.with_suffix(".npz")
+        num_bytes = sum(array.nbytes for array in arrays.values())
+        with explain_write_errors(path, needed_bytes=num_bytes), atomic_write(path) as file:
+            np.savez(file, **arrays)  # type: ignore[arg-type]
+    write_json(result_path, record)
+
+
+def _compute_identity(measurement: Measurement, metadata: Mapping[str, Any]) -> str:
+    """Compute the SHA-256 hex digest of everything that affects the result, as canonical JSON."""
+    value = {"study": measurement.name, **metadata, "settings": measurement.settings}
+    text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
+    return hashlib.sha256(text.encode()).hexdigest()

@@ -1,9 +1,4 @@
-"""Implementation of `llama-c4 analyse`. Results are written to the run's `dynamics/analysis` folder.
-
-A study is one kind of analysis of one checkpoint: curvature, the Hessian's alignment with gradient noise, or the loss
-along the next update (a line probe). Curvature and line probes are measured on a fixed sample of training sequences
-(the probe set).
-"""
+"""Implementation of `llama-c4 analyse`. Results are written to the run's `dynamics/analysis` folder."""
 
 from __future__ import annotations
 
@@ -15,12 +10,12 @@ from typing import Any
 
 import torch
 
-from llama_c4.analysis.alignment import AlignmentStudy
+from llama_c4.analysis.alignment import AlignmentMeasurement
 from llama_c4.analysis.checkpoints import AnalyzedWeights, find_checkpoints, select_weights
-from llama_c4.analysis.curvature import CurvatureStudy, build_threshold
+from llama_c4.analysis.curvature import CurvatureMeasurement, build_threshold
 from llama_c4.analysis.epoch_data import open_epoch
-from llama_c4.analysis.line_probe import LineStudy
-from llama_c4.analysis.measurement import Study, run_study
+from llama_c4.analysis.line_probe import LineMeasurement
+from llama_c4.analysis.measurement import Measurement, run_measurement
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
 from llama_c4.config.compose import parse_config, to_yaml
@@ -49,6 +44,9 @@ from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_opt
 
 logger = get_logger(__name__)
 
+MIN_PROBE_BATCHES = 8
+"""Minimum number of batches in a probe set, needed to estimate sampling errors and the gradient noise scale."""
+
 
 def run_analysis(
     path: Path,
@@ -68,8 +66,7 @@ def run_analysis(
         settings: The `analysis.*` settings.
         overrides: Overrides of runtime.*, data.cache_dir and dynamics.hessian.
         at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
-        worker: In decentralized training, the index of the model replica to analyze. None selects the
-            workers' mean, or the only model of an ordinary run.
+        worker: The packed worker to analyze. None selects the workers' mean, or the only model of an ordinary run.
         trust_code: Build a custom model from the run folder's copy of its code; see `resolve_stored_model`.
 
     Returns:
@@ -86,10 +83,10 @@ def run_analysis(
             print(analysis.heading, flush=True)
             if loss_check := analysis.check_recorded_loss():
                 print(loss_check, flush=True)
-            for study in analysis.studies:
+            for measurement in analysis.measurements:
                 with use_hvp_backend(analysis.hessian, analysis.model):
-                    result_path = run_study(study, analysis.folder, analysis.metadata)
-                print(format_result(study, result_path), flush=True)
+                    result_path = run_measurement(measurement, analysis.folder, analysis.metadata)
+                print(format_result(measurement, result_path), flush=True)
     return 0
 
 
@@ -107,13 +104,13 @@ def _warn_skipped(errors: Iterable[str]) -> None:
 
 @dataclass(frozen=True, eq=False)
 class Analysis:
-    """The validated studies of one checkpoint, ready to run.
+    """The validated measurements of one checkpoint, ready to run.
 
     Attributes:
         checkpoint: Path of the checkpoint that was loaded.
         model: Holds the checkpoint's weights.
         hessian: Method for Hessian-vector products: exact or finite differences.
-        studies: The studies to run.
+        measurements: The measurements to run.
         metadata: Leading fields of every result record.
         folder: Output folder.
         heading: Human-readable description of the checkpoint.
@@ -124,7 +121,7 @@ class Analysis:
     checkpoint: Path
     model: LanguageModel
     hessian: HessianForm
-    studies: Sequence[Study]
+    measurements: Sequence[Measurement]
     metadata: Mapping[str, Any]
     folder: Path
     heading: str
@@ -140,7 +137,7 @@ def open_analysis(
     local_overrides: Sequence[str] = (),
     trust_code: bool = False,
 ) -> Analysis:
-    """Load a checkpoint and build its studies.
+    """Load a checkpoint and build its measurements.
 
     `path`, `settings`, `overrides`, `worker` and `trust_code` are as in `run_analysis`. `local_overrides` are extra
     overrides that apply only on this machine, when it plans work that will run on a cluster.
@@ -172,7 +169,7 @@ def open_analysis(
     if cache.train.padding_id is not None:
         raise DataError(f"{cache.path}: analyze needs sequences without padding, but data.padded_rows=true.")
     run.take(worker)
-    inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker, run.is_foreign)
+    inputs = _Inputs(settings, config, cache, runtime, stored, analyzed, model, worker, run.is_foreign)
 
     def check_loss() -> str | None:
         run_dir = None if checkpoint is None else find_run_folder(stored.path)
@@ -184,7 +181,7 @@ def open_analysis(
         checkpoint=stored.path,
         model=model,
         hessian=config.dynamics.hessian,
-        studies=[study for measure in settings.measures for study in STUDY_BUILDERS[measure](inputs)],
+        measurements=[measurement for measure in settings.measures for measurement in _BUILDERS[measure](inputs)],
         metadata={
             "state": str(stored.path) if checkpoint is None else stored.path.name,
             "update": checkpoint and analyzed.update,
@@ -224,8 +221,8 @@ def _check_settings(settings: AnalysisConfig, run: LoadedRun) -> None:
 
 
 @dataclass(frozen=True, eq=False)
-class _StudyInputs:
-    """Everything needed to construct a study."""
+class _Inputs:
+    """Everything needed to construct a measurement."""
 
     settings: AnalysisConfig
     config: RunConfig
@@ -238,7 +235,7 @@ class _StudyInputs:
     is_foreign: bool
 
 
-def _build_curvature_studies(inputs: _StudyInputs) -> list[Study]:
+def _build_curvature(inputs: _Inputs) -> list[Measurement]:
     probe_set = _build_probe_set(inputs)
     threshold = Threshold(math.nan, has_single_lr=False)  # without a checkpoint, the learning rate is unknown
     if isinstance(inputs.stored, StoredWeights):
@@ -247,11 +244,13 @@ def _build_curvature_studies(inputs: _StudyInputs) -> list[Study]:
             inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
         )
     hessian = HVP_BACKENDS[inputs.config.dynamics.hessian]
-    return [CurvatureStudy(inputs.model, probe_set, threshold, inputs.settings, _build_progress(), hessian=hessian)]
+    return [
+        CurvatureMeasurement(inputs.model, probe_set, threshold, inputs.settings, _build_progress(), hessian=hessian)
+    ]
 
 
-def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
-    """Build the line study. Raises `CheckpointError` if the update after the checkpoint is unavailable."""
+def _build_line(inputs: _Inputs) -> list[Measurement]:
+    """Build the line measurement. Raises `CheckpointError` if the update after the checkpoint is unavailable."""
     path, analyzed, next_update = inputs.stored.path, inputs.analyzed, inputs.analyzed.update + 1
     run_dir = find_run_folder(path)
     try:
@@ -271,10 +270,10 @@ def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
         )
     full_step = [step.get(name, torch.zeros(())).double().expand_as(analyzed.weights[name]) for name in layout.slices]
     weight_delta = layout.flatten(full_step).to(inputs.model.device, inputs.model.dtype)
-    return [LineStudy(inputs.model, _build_probe_set(inputs), weight_delta, _build_progress())]
+    return [LineMeasurement(inputs.model, _build_probe_set(inputs), weight_delta, _build_progress())]
 
 
-def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
+def _build_probe_set(inputs: _Inputs) -> ProbeSet:
     if inputs.settings.probe_set is not None:
         return _load_saved_probe_set(inputs, inputs.settings.probe_set)
     config, settings, cache = inputs.config, inputs.settings, inputs.cache
@@ -308,7 +307,7 @@ def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
     )
 
 
-def _load_saved_probe_set(inputs: _StudyInputs, path: str) -> ProbeSet:
+def _load_saved_probe_set(inputs: _Inputs, path: str) -> ProbeSet:
     """Load a probe set. Raises `DataError` if it is corrupt, does not fit the model or has only one batch."""
     probe_set, model = load_probe_set(Path(path), device=inputs.runtime.device), inputs.config.model
     max_token = max(int(batch.tokens.max()) for batch in probe_set.batches)
@@ -325,7 +324,7 @@ def _load_saved_probe_set(inputs: _StudyInputs, path: str) -> ProbeSet:
     return probe_set
 
 
-def _build_alignment_studies(inputs: _StudyInputs) -> list[Study]:
+def _build_alignment(inputs: _Inputs) -> list[Measurement]:
     settings, config = inputs.settings, inputs.config
     epochs = [
         open_epoch(
@@ -342,7 +341,7 @@ def _build_alignment_studies(inputs: _StudyInputs) -> list[Study]:
     batch_size = settings.batch_size or config.training.micro_batch_size
     hessian = HVP_BACKENDS[config.dynamics.hessian]
     return [
-        AlignmentStudy(
+        AlignmentMeasurement(
             inputs.model, epoch, workers, settings, batch_size=batch_size, progress=_build_progress(), hessian=hessian
         )
         for epoch in epochs
@@ -353,47 +352,38 @@ def _build_progress() -> MeasurementProgress:
     return MeasurementProgress(lambda text: logger.info(f"  {text}"))
 
 
-STUDY_BUILDERS: dict[str, Callable[[_StudyInputs], list[Study]]] = {
-    "curvature": _build_curvature_studies,
-    "alignment": _build_alignment_studies,
-    "line": _build_line_studies,
+_BUILDERS: dict[str, Callable[[_Inputs], list[Measurement]]] = {
+    "curvature": _build_curvature,
+    "alignment": _build_alignment,
+    "line": _build_line,
 }
-"""Study builder for each name in `analysis.measures`. All studies are built and validated before the first starts."""
-MIN_PROBE_BATCHES = 8
-"""Minimum number of batches in a probe set, needed to estimate sampling errors and the gradient noise scale."""
+"""The builder for each name in `analysis.measures`. Everything is built and validated before measuring starts."""
 
 
-def format_result(study: Study, result_path: Path | None) -> str:
-    """Format the result of a study for the console."""
-    if result_path is None:
-        return f"  {study.name}: other processes are still working on it; the last to finish prints the result"
-    record: dict[str, Any] = read_json(result_path)
-    return "\n".join([f"  {study.name} ({result_path}):", *(f"    {line}" for line in format_groups(record))])
-
-
-def format_groups(record: Mapping[str, Any]) -> list[str]:
-    """Format one line per key group (`GROUP/name`), with standard errors where available.
+def format_result(measurement: Measurement, result_path: Path | None) -> str:
+    """Format a result for the console: one line per key group (`GROUP/name`), with standard errors where available.
 
     Convergence diagnostics (residuals and per-layer asymmetries) appear only in the file; `is_converged` summarizes
     them. Of the per-layer line probe results, only the loss change is shown.
     """
+    if result_path is None:
+        return f"  {measurement.name}: other processes are still working on it; the last to finish prints the result"
+    record: dict[str, Any] = read_json(result_path)
     groups = dict.fromkeys(key.partition("/")[0] for key in record if "/" in key)
-    return [f"{group}: {', '.join(_format_group(record, group))}" for group in groups]
+    lines = [f"    {group}: {', '.join(_format_group(record, group))}" for group in groups]
+    return "\n".join([f"  {measurement.name} ({result_path}):", *lines])
 
 
 def _format_group(record: Mapping[str, Any], group: str) -> list[str]:
     values = {key.partition("/")[2]: value for key, value in record.items() if key.startswith(f"{group}/")}
     return [
-        f"{name.replace('_', ' ')} {_format_value(value)}{_format_error(values.get(f'{name}_error'))}"
+        f"{name.replace('_', ' ')} {_format_value(value, values.get(f'{name}_error'))}"
         for name, value in values.items()
         if not name.endswith(("_error", "_nonfinite")) and "_residual" not in name and not name.startswith("asymmetry/")
         if group != "line" or "/" not in name or name.startswith("change/")
     ]
 
 
-def _format_value(value: object) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else "none" if value is None else str(value)
-
-
-def _format_error(value: float | None) -> str:
-    return "" if value is None else f" ± {value:.1g}"
+def _format_value(value: object, error: float | None) -> str:
+    text = f"{value:.4g}" if isinstance(value, float) else "none" if value is None else str(value)
+    return text if error is None else f"{text} ± {error:.1g}"

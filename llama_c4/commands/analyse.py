@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
     from llama_c4.launch.settings.schema import LaunchConfig
 
-SHARES_MODULE = "llama_c4.analysis.shares"
+MEASURE_CALL, MERGE_CALL = "llama_c4.analysis.jobs:measure_part", "llama_c4.analysis.jobs:merge_results"
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -98,7 +98,7 @@ def _run_as_jobs(
     merges their results. `args.on` is the launcher's name, and `at` selects the checkpoints by update.
     """
     with fast_torch_import():
-        from llama_c4.analysis.shares import shares
+        from llama_c4.analysis.jobs import list_work
         from llama_c4.launch.job_arrays import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES
@@ -107,8 +107,7 @@ def _run_as_jobs(
     measure_units: list[WorkUnit] = []
     merge_units: list[WorkUnit] = []
     for path in paths:
-        # `shares` validates each checkpoint and lists its work items: a measurement (`study`) and a `part` of it.
-        for checkpoint, cache_identity, arguments, work_items in shares(
+        for checkpoint, cache_identity, arguments, parts in list_work(
             path,
             settings,
             overrides,
@@ -120,16 +119,10 @@ def _run_as_jobs(
             if any(unit.reads == checkpoint for unit in merge_units):  # already listed through another path
                 continue
             build_unit = partial(WorkUnit, reads=checkpoint, digest=cache_identity)
-            merge_units.append(
-                build_unit(label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments)
-            )
+            merge_units.append(build_unit(label=str(checkpoint), call=MERGE_CALL, arguments=arguments))
             measure_units += [
-                build_unit(
-                    label=f"{checkpoint}, {item['study']}, {item['part']}",
-                    call=f"{SHARES_MODULE}:measure_part",
-                    arguments=arguments | item,
-                )
-                for item in work_items
+                build_unit(label=f"{checkpoint}, {label}", call=MEASURE_CALL, arguments=part_arguments)
+                for label, part_arguments in parts.items()
             ]
     stages = {"analyse": measure_units, "results": merge_units}
     return run_work(

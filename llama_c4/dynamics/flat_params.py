@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -133,3 +134,20 @@ def block_dots(layout: FlatLayout, partition: Partition, a: Tensor, b: Tensor) -
         block: math.fsum(dot(layout.view(a, name), layout.view(b, name)) for name in names)
         for block, names in partition.items()
     }
+
+
+@contextmanager
+def swap_weights(parameters: Sequence[nn.Parameter], layout: FlatLayout, weights: Tensor) -> Iterator[None]:
+    """Temporarily load flat weights [D] into the parameters. They are restored bit-exactly, even after an error."""
+
+    @torch.no_grad()
+    def load(values: Sequence[Tensor]) -> None:
+        for p, value in zip(parameters, values, strict=True):
+            p.copy_(value)
+
+    originals = [p.detach().clone() for p in parameters]
+    try:
+        load(layout.views(weights))
+        yield
+    finally:
+        load(originals)

@@ -1,14 +1,11 @@
-"""Exact Hessian-vector products (HVPs) by double backward: H v = ∇ <∇L, v>, with H the Hessian of the mean loss.
+"""Curvature operators of an `Objective`: exact and finite-difference Hessian-vector products (HVPs), and Gauss-Newton.
 
+`DoubleBackward` computes H v = ∇ <∇L, v> exactly, with H the Hessian of the mean loss.
 The gradient's autograd graph is built once per batch and reused for any number of directions. Only the graph is needed,
 so the linear layers skip computing the values of their weight gradients (see `model.double_backward.linear`). The model
-must support second derivatives: wrap the call in `twice_differentiable`. The loss is averaged over a fixed set of
-batches (the probe set), each weighted by its number of tokens (`num_targets`).
+must support second derivatives: wrap the call in `twice_differentiable`.
 
-Notation: D = number of parameters.
-
-Hessian-vector products (HVPs) by central differences of gradients, for models without second derivatives.
-
+`FiniteDifferences` serves models without second derivatives.
 Δ(ε) = [∇L(θ + εv) - ∇L(θ - εv)] / (2ε) = H v + O(ε²) costs two gradients per HVP. The step is relative to the weights:
 ε = r / max_p (|v_p| / |θ_p|) over the tensors p, so no tensor moves by more than a fraction r of its norm. Richardson
 extrapolation, (4 Δ(ε) - Δ(2ε)) / 3, has an error of O(ε⁴) at twice the cost.
@@ -17,16 +14,13 @@ Truncation error grows as ε², and rounding error as |∇L| / ε. The error thu
 HVPs along low-curvature directions are inaccurate. Rayleigh quotients and extreme eigenvalues are insensitive to this
 error, but the vector H v itself is not. Measure the error with `linear_operators.operator_noise`.
 
-Notation: D = number of parameters.
-
-Gauss-Newton matrix-vector products for cross-entropy: G v = (1/w) Σ J' Λ J v, with J the Jacobian of the logits.
-
+`GaussNewton` computes G v = (1/w) Σ J' Λ J v for the cross-entropy, with J the Jacobian of the logits.
 Λ = diag(p) - p p', with p = softmax(z), is the Hessian of the cross-entropy with respect to the logits. We apply it in
 closed form, Λ a = p·a - p (p'a), because a double backward pass through the loss would keep several logits-sized
 tensors. G is the Hessian without the network's own curvature. It is positive semi-definite and equals the Fisher matrix
 of the model's predictive distribution (Martens 2020, arXiv 1412.1193).
 
-Notation: z = logits, T = sequence length, V = vocabulary size, D = number of parameters, w = tokens in the loss.
+Notation: D = number of parameters, z = logits, T = sequence length, V = vocabulary size, w = tokens in the loss.
 """
 
 from __future__ import annotations

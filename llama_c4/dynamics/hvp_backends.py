@@ -2,7 +2,7 @@
 
 Exact HVPs are accurate to the precision of the weights but keep the gradient's autograd graph in memory. Finite
 differences use the fused kernels and activation checkpointing of training, and need only the memory of a gradient. See
-`finite_differences` for their error.
+`hvp` for their error.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Symmetric linear operators on flat vectors, with wrappers for diagonal blocks and diagonal scaling.
 
-A `MatVec` is a matrix-free operator v ↦ A v on [D]. The curvature operators (`hvp`, `finite_differences`,
-`gauss_newton`) and the wrappers here all implement it. Lanczos and the trace and density estimators accept any of them.
+A `MatVec` is a matrix-free operator v ↦ A v on [D]. The curvature operators in `hvp` and the wrappers here all
+implement it. Lanczos and the trace and density estimators accept any of them.
 
 Notation: D = number of parameters, D_B = number of parameters in a diagonal block.
 """
@@ -65,7 +65,8 @@ class DiagonalBlock:
 
     def __call__(self, vector: Tensor) -> Tensor:
         """Compute E' A E v."""
-        return self._restrict(self._operator(self.embed(vector)))
+        product = self._operator(self.embed(vector))
+        return torch.cat([self._layout.view(product, name).reshape(-1) for name in self._names])
 
     def embed(self, vector: Tensor) -> Tensor:
         """Compute E v, [D_B] → [D]."""
@@ -74,9 +75,6 @@ class DiagonalBlock:
         for name, part in zip(self._names, parts, strict=True):
             self._layout.view(full_vector, name).copy_(part.view(self._layout.slices[name].shape))
         return full_vector
-
-    def _restrict(self, vector: Tensor) -> Tensor:
-        return torch.cat([self._layout.view(vector, name).reshape(-1) for name in self._names])
 
 
 class ScaledOperator:
@@ -135,14 +133,10 @@ def operator_noise(operator: MatVec, *, seed: int = 0) -> OperatorNoise:
 
 def random_direction(space: VectorSpace, seed: int, index: int = 0) -> Tensor:
     """Sample a standard normal vector [D] on the CPU, so that it is the same for every device and precision."""
-    return _cast_to_space(torch.randn(space.size, generator=make_generator(seed, "direction", index)), space)
+    return torch.randn(space.size, generator=make_generator(seed, "direction", index)).to(space.device, space.dtype)
 
 
 def random_signs(space: VectorSpace, seed: int, index: int = 0) -> Tensor:
     """Sample a Rademacher vector [D] (independent elements ±1) on the CPU."""
     rng = make_generator(seed, "signs", index)
-    return _cast_to_space(torch.randint(0, 2, (space.size,), generator=rng).mul_(2).sub_(1), space)
-
-
-def _cast_to_space(vector: Tensor, space: VectorSpace) -> Tensor:
-    return vector.to(device=space.device, dtype=space.dtype)
+    return torch.randint(0, 2, (space.size,), generator=rng).mul_(2).sub_(1).to(space.device, space.dtype)

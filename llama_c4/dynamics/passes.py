@@ -18,8 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.recording.update_snapshot import swap_weights
+from llama_c4.dynamics.flat_params import FlatLayout, swap_weights
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.torch_modes import preserve_state
 

@@ -1,6 +1,4 @@
-"""Build probe sets (fixed batches for loss and curvature measurements) from a run's training data.
-
-Save and load probe sets: fixed batches on which loss and curvature are measured.
+"""Build probe sets from a run's training data, and save and load them.
 
 Saving them lets different runs be measured on the same tokens. A safetensors file stores each batch as int32 tensors
 `tokens.0`, `targets.0`, `tokens.1`, …, with -100 for ignored targets. Its metadata holds the set's name and SHA-256
@@ -22,6 +20,8 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.cache import TokenSplit
 from llama_c4.data.loading.indexed_sequences import read_sequences, select_evenly_spaced_sequences
 from llama_c4.dynamics.objective import ProbeSet
+
+METADATA_KEY, PROBE_SET_FORMAT = "probe_set", "llama-c4 probe set 2"
 
 
 def spread_set(
@@ -52,9 +52,6 @@ def spread_set(
         for first in range(0, num_selected, batch_size)
     )
     return ProbeSet(f"{split.name}-{num_selected}-of-{num_blocks}x{context_length}", tuple(batches))
-
-
-METADATA_KEY, PROBE_SET_FORMAT = "probe_set", "llama-c4 probe set 2"
 
 
 def save_probe_set(file: BinaryIO, probe_set: ProbeSet) -> None:

@@ -1,4 +1,4 @@
-"""The alignment study: resuming, sharing parts between processes, and the zero-noise case."""
+"""The alignment measurement: resuming, sharing parts between processes, and the zero-noise case."""
 
 from __future__ import annotations
 
@@ -13,13 +13,11 @@ import torch
 from torch import Tensor
 
 from llama_c4.analysis import measurement
-from llama_c4.analysis import measurement as analysis_study
-from llama_c4.analysis.alignment import AlignmentStudy
+from llama_c4.analysis.alignment import AlignmentMeasurement, summarize
 from llama_c4.analysis.epoch_data import Epoch
-from llama_c4.analysis.measurement import run_study
+from llama_c4.analysis.measurement import run_measurement
 from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.estimators.spectrum import summarize
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.runtime.atomic_io import write_json
@@ -45,11 +43,13 @@ class RepeatedStream(TinyStream):
         return block.tokens, block.targets
 
 
-def study(stream: Any = None, workers: list[Mapping[str, Tensor]] | None = None, size: int = 3) -> AlignmentStudy:
-    """Build a study over four batches of 5 blocks and one batch of 2."""
+def build_measurement(
+    stream: Any = None, workers: list[Mapping[str, Tensor]] | None = None, size: int = 3
+) -> AlignmentMeasurement:
+    """Build a measurement over four batches of 5 blocks and one batch of 2."""
     updates = (range(5), range(5, 10), range(10, 15), range(15, 20), range(20, 22))
     epoch = Epoch("seen", stream or TinyStream(), updates, 1, T)
-    return AlignmentStudy(
+    return AlignmentMeasurement(
         tiny_llama(),
         epoch,
         workers or [],
@@ -66,8 +66,8 @@ def read_scalars(result_path: Path | None) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    uninterrupted = read_scalars(run_study(study(size=9), tmp_path / "whole", METADATA))
+def test_measurement_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    uninterrupted = read_scalars(run_measurement(build_measurement(size=9), tmp_path / "whole", METADATA))
     monkeypatch.setattr(measurement, "SAVE_SECONDS", -1.0)
     write, products = measurement.write_json, DoubleBackward.quadratic_forms
     num_products = 0
@@ -86,7 +86,7 @@ def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytes
     result_path = None
     for _ in range(100):
         try:
-            result_path = run_study(study(size=9), tmp_path / "killed", METADATA)
+            result_path = run_measurement(build_measurement(size=9), tmp_path / "killed", METADATA)
             break
         except Killed:
             continue
@@ -96,13 +96,15 @@ def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytes
 
 @pytest.mark.slow
 def test_part_locked_by_another_process_is_skipped(tmp_path: Path) -> None:
-    alignment_study = study()
-    (folder,) = {p.parent for p in [_first_part(alignment_study, tmp_path)]}
+    alignment = build_measurement()
+    (folder,) = {p.parent for p in [_first_part(alignment, tmp_path)]}
     with measurement.Part(folder).try_lock() as acquired:
         assert acquired
         (folder / "progress.json").unlink()
-        assert run_study(study(), tmp_path, METADATA) is None, "one part is missing, and the others are done"
-    assert read_scalars(run_study(study(), tmp_path, METADATA))["noise/num_directions"] == 3
+        assert run_measurement(build_measurement(), tmp_path, METADATA) is None, (
+            "one part is missing, and the others are done"
+        )
+    assert read_scalars(run_measurement(build_measurement(), tmp_path, METADATA))["noise/num_directions"] == 3
 
 
 @pytest.mark.slow
@@ -111,38 +113,40 @@ def test_only_one_of_two_finishing_processes_writes_the_result(tmp_path: Path, m
 
     def write_while_another_ends(path: Path, value: Any) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(analysis_study, "write_json", write_json)
-            others.append(run_study(study(), tmp_path, METADATA))
+            patch.setattr(measurement, "write_json", write_json)
+            others.append(run_measurement(build_measurement(), tmp_path, METADATA))
         write_json(path, value)
 
-    monkeypatch.setattr(analysis_study, "write_json", write_while_another_ends)
-    assert read_scalars(run_study(study(), tmp_path, METADATA))["random/num_directions"] == 3
+    monkeypatch.setattr(measurement, "write_json", write_while_another_ends)
+    assert read_scalars(run_measurement(build_measurement(), tmp_path, METADATA))["random/num_directions"] == 3
     assert others == [None]
 
 
-def _first_part(alignment_study: AlignmentStudy, folder: Path) -> Path:
-    """Run the study, delete its result and return the progress file of its first part."""
-    result_path = run_study(alignment_study, folder, METADATA)
+def _first_part(alignment: AlignmentMeasurement, folder: Path) -> Path:
+    """Run the measurement, delete its result and return the progress file of its first part."""
+    result_path = run_measurement(alignment, folder, METADATA)
     assert result_path is not None
     result_path.unlink()
     return sorted(folder.glob("*.parts/*/progress.json"))[0]
 
 
 def test_identical_batches_have_zero_noise(tmp_path: Path) -> None:
-    scalars = read_scalars(run_study(study(RepeatedStream()), tmp_path, METADATA))
+    scalars = read_scalars(run_measurement(build_measurement(RepeatedStream()), tmp_path, METADATA))
     assert (scalars["noise/form"], scalars["noise/norm"], scalars["noise/curvature"]) == (0, 0, None)
     assert scalars["random/curvature"] is not None and scalars["noise/gradient_norm"] > 0
 
 
 def test_result_is_independent_of_hvp_batch_size(tmp_path: Path) -> None:
-    results = [read_scalars(run_study(study(size=size), tmp_path / str(size), METADATA)) for size in (4, 22)]
+    results = [
+        read_scalars(run_measurement(build_measurement(size=size), tmp_path / str(size), METADATA)) for size in (4, 22)
+    ]
     for other in results[1:]:
         assert other == pytest.approx(results[0], rel=1e-11)
 
 
 def test_wrong_target_count_raises(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="num_targets="):
-        run_study(study(TinyStream(ignored=0.3)), tmp_path, METADATA)
+        run_measurement(build_measurement(TinyStream(ignored=0.3)), tmp_path, METADATA)
 
 
 def test_standard_errors_match_repeated_trials() -> None:

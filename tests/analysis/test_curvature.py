@@ -1,4 +1,4 @@
-"""The curvature study: resuming eigenvalue searches, and the settings that identify a result."""
+"""The curvature measurement: resuming eigenvalue searches, and the settings that identify a result."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.analysis.curvature import CurvatureStudy
+from llama_c4.analysis.curvature import CurvatureMeasurement
 from llama_c4.analysis.measurement import Part
 from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.data.batch import Batch
@@ -19,11 +19,11 @@ from llama_c4.dynamics.sharpness_searches import Threshold
 from tests.dynamics.cases import ragged_set, random_batch, trained_llama
 
 
-def study(log: Callable[[str], None]) -> CurvatureStudy:
-    """Build a study whose clock advances 100 s per product, so that every product is logged."""
+def build_measurement(log: Callable[[str], None]) -> CurvatureMeasurement:
+    """Build a measurement whose clock advances 100 s per product, so that every product is logged."""
     progress, threshold = MeasurementProgress(log, clock=count(0, 100).__next__), Threshold(lr=0.1, ball=Cube())
     overrides = ["analysis.max_products=7", "analysis.tolerance=1e-9"]
-    return CurvatureStudy(trained_llama(), ragged_set(), threshold, parse_analysis_config(overrides), progress)
+    return CurvatureMeasurement(trained_llama(), ragged_set(), threshold, parse_analysis_config(overrides), progress)
 
 
 @pytest.mark.slow
@@ -32,7 +32,7 @@ def test_interrupted_search_resumes(tmp_path: Path, search: str) -> None:
     messages: list[str] = []
     whole, interrupted = Part(tmp_path / "whole"), Part(tmp_path / "interrupted")
     with whole.try_lock(), interrupted.try_lock():
-        study(messages.append).run(search, whole)
+        build_measurement(messages.append).run(search, whole)
         products = len(messages)
         assert search in messages[3] and "3 steps" in messages[3] and products >= 5
 
@@ -41,14 +41,14 @@ def test_interrupted_search_resumes(tmp_path: Path, search: str) -> None:
                 raise KeyboardInterrupt
 
         with pytest.raises(KeyboardInterrupt):
-            study(interrupt).run(search, interrupted)
+            build_measurement(interrupt).run(search, interrupted)
         assert (tmp_path / "interrupted" / "search.pt").exists() and not interrupted.read()
-        study(messages.append).run(search, interrupted)
+        build_measurement(messages.append).run(search, interrupted)
         assert len(messages) == products + (products - 3)
     assert interrupted.read() == whole.read() and not (tmp_path / "interrupted" / "search.pt").exists()
 
 
-def test_batching_is_part_of_the_study_identity() -> None:
+def test_batching_is_part_of_the_measurement_identity() -> None:
     """Different batching gives different halves, so such processes must not share parts."""
     whole, model, results = random_batch(8, 0), trained_llama(), []
     for size in (2, 4):
@@ -57,10 +57,10 @@ def test_batching_is_part_of_the_study_identity() -> None:
             for tokens, targets in zip(whole.tokens.split(size), whole.targets.split(size), strict=True)
         ]
         probe_set = ProbeSet("rows", tuple(batches))
-        curvature_study = CurvatureStudy(
+        curvature = CurvatureMeasurement(
             model, probe_set, Threshold(lr=1.0), parse_analysis_config([]), MeasurementProgress(print)
         )
-        results.append((probe_set, curvature_study.settings))
+        results.append((probe_set, curvature.settings))
     (fine, fine_settings), (coarse, coarse_settings) = results
     assert fine.digest == coarse.digest and fine.halves()[0].digest != coarse.halves()[0].digest
     assert fine_settings != coarse_settings

@@ -1,7 +1,4 @@
-"""Evaluate models on a list of tasks, with the prompts and seeds of `lm_eval.simple_evaluate`.
-
-Resolve the names of `--tasks` and load the harness's tasks with their datasets.
-"""
+"""Load the tasks that `--tasks` names, and evaluate models on them with the prompts and seeds of the harness."""
 
 from __future__ import annotations
 
@@ -36,13 +33,15 @@ logger = get_logger(__name__)
 
 _SCORING_KEYS = ("output_type", "num_fewshot", "metric_list", "filter_list", "process_results", "repeats")
 """The task settings that affect scores without changing documents or prompts."""
+_BUILT_IN_FOLDER = Path(lm_eval.tasks.__file__).parent
+_DEFINED_NAME = re.compile(r"""^["']?(?:task|group)["']?: *["']?([\w.-]+)""", re.MULTILINE)
 
 
 class TaskSuite:
     """Tasks with their datasets, loaded once for any number of models. The global generators are left unchanged.
 
     Args:
-        names: As for `load_tasks`, like `include_paths`.
+        names: As for `_load_tasks`, like `include_paths`.
         limit: Items per task, or their fraction if it is below 1.
         num_fewshot: Examples in each prompt; None uses each task's default.
     Raises:
@@ -53,7 +52,7 @@ class TaskSuite:
         self, names: Sequence[str], include_paths: Sequence[str], *, limit: float | None, num_fewshot: int | None
     ) -> None:
         with _use_harness_seeds():
-            self._entries, self._limit = load_tasks(names, include_paths), limit
+            self._entries, self._limit = _load_tasks(names, include_paths), limit
         for entry, loaded in self._entries.items():
             for name, task in loaded["tasks"].items():
                 if getattr(task, "MULTIMODAL", False):
@@ -141,11 +140,7 @@ def _use_harness_seeds() -> Iterator[None]:
         yield
 
 
-BUILT_IN_FOLDER = Path(lm_eval.tasks.__file__).parent
-_DEFINED_NAME = re.compile(r"""^["']?(?:task|group)["']?: *["']?([\w.-]+)""", re.MULTILINE)
-
-
-def load_tasks(names: Sequence[str], include_paths: Sequence[str]) -> dict[str, dict[str, Any]]:
+def _load_tasks(names: Sequence[str], include_paths: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Load tasks and groups, downloading their datasets if necessary.
 
     Args:
@@ -274,7 +269,7 @@ def _read_built_in_folders() -> dict[Path, str]:
             for file in folder.rglob("*")
             if file.suffix in (".yaml", ".yml", "") and file.is_file()
         )
-        for folder in BUILT_IN_FOLDER.iterdir()
+        for folder in _BUILT_IN_FOLDER.iterdir()
         if folder.is_dir()
     }
 

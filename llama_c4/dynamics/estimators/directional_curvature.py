@@ -1,4 +1,4 @@
-"""Curvature of the loss along a direction, such as an update or a gradient, and its breakdown by parameter block.
+"""Curvature of the loss along a direction, such as an update: from Hessian-vector products, or from a secant.
 
 To second order, a step u changes the loss by g'u + u'Hu / 2. Gradient descent with learning rate lr is at the edge of
 stability along g when lr · g'Hg / |g|² = 2. Splitting u into its components u_B in the parameter blocks B (such as
@@ -8,10 +8,7 @@ layers) gives
 
 The cross-block share, 1 - Σ_B u_B'H u_B / u'Hu, is the fraction that a block-diagonal approximation of H misses.
 
-Notation: D = number of parameters.
-
-Secant estimates of the curvature along an update, from two consecutive full-batch gradients at no extra cost.
-
+A secant estimates the curvature along an update from two consecutive full-batch gradients, at no extra cost.
 Let φ(a) = L(θ + a u) for the update u. The losses L_0 and L_1 and the gradients G_0 and G_1 are known at both ends,
 and so are the slopes s_0 = <G_0, u> and s_1 = <G_1, u>. The two gradients must be computed on the same data, as in
 full-batch training, because the difference between two mini-batch gradients is mostly noise.
@@ -22,6 +19,8 @@ full-batch training, because the difference between two mini-batch gradients is 
 On a parabola, ρ is 1/2 if the step ends at the minimum and 1 if it ends at the initial loss. For gradient descent, ρ is
 lr / 2 times the curvature along the gradient. The cubic Hermite interpolant of the two losses and two slopes gives the
 minimizer a_star and the third derivative φ'''.
+
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations

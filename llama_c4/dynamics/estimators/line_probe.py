@@ -1,6 +1,6 @@
 """Line probe: the loss along an update, φ(a) = L(θ + a u) - L(θ), at a few multiples a of the step u.
 
-The loss is measured on a fixed set of batches (the probe set). Every value of a uses the same sequences, and per-token
+The loss is measured on the probe set. Every value of a uses the same sequences, and per-token
 losses are summed in float64, so the loss at θ cancels exactly in the differences. Sequences are the independent samples
 for standard errors. The error of a fitted quantity is estimated by fitting the even and the odd sequences separately.
 

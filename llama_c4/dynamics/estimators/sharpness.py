@@ -4,13 +4,12 @@ With S from `optim.stability_threshold.compute_stability_scale`, λ_max(S H S) i
 preconditioned Hessian divided by the threshold above which the optimizer is unstable on a quadratic. S accounts for the
 learning rate, momentum and preconditioner of each element.
 
-Generalized sharpness for steepest descent under a non-Euclidean norm, such as sign descent and Muon.
-
-These optimizers have no preconditioner. Without momentum, their update is lr times the point of the norm's unit ball
-that maximizes the inner product with the gradient g (a linear maximization oracle). That point is sign(g) for the cube
-|x_i| ≤ 1, and the orthogonal polar factor of each matrix for a product of spectral-norm balls. Such a step d changes
-the loss by -lr |g|_* + lr² d'Hd / 2, where the dual norm |g|_* is the maximum of d'g over the ball. Define the
-generalized sharpness as
+Optimizers that take steepest descent steps under a non-Euclidean norm, such as sign descent and Muon, have no
+preconditioner. Without momentum, their update is lr times the point of the norm's unit ball that maximizes the inner
+product with the gradient g (a linear maximization oracle). That point is sign(g) for the cube |x_i| ≤ 1, and the
+orthogonal polar factor of each matrix for a product of spectral-norm balls. Such a step d changes the loss by
+-lr |g|_* + lr² d'Hd / 2, where the dual norm |g|_* is the maximum of d'g over the ball. Define the generalized
+sharpness as
 
     max over d in the ball of d'H d.
 

@@ -1,13 +1,4 @@
-"""Summary statistics of a matrix's singular values.
-
-They are computed by SVD in float64. Half precision has a noise floor of 2^-9 |A| / sqrt(min(m, n)), below which
-singular values are meaningless, and the eigenvalues of A'A would lose singular values below the square root of the
-machine epsilon. Muon-style updates are nearly orthogonal by construction, so their effective rank shows only how well
-the optimizer orthogonalizes and says nothing about training dynamics.
-
-Notation: m = rows, n = columns.
-
-Norms, cosine similarities and norm ratios of weights, gradients and updates, from per-tensor inner products.
+"""Norms, cosine similarities, norm ratios and singular values of weights, gradients and updates.
 
 cos(a, b) = <a, b> / (|a| |b|) and ratio(a, b) = |a| / |b|. Inner products are additive over tensors, so the per-tensor
 values also give the values of a parameter block (such as a layer) or the whole model. The cosine of a zero vector is
@@ -17,7 +8,12 @@ Gradient noise biases the cosine of two mini-batch gradients: for equal true gra
 expected cosine is 1 / (1 + B_simple / B), where B_simple is the gradient noise scale (see `gradient_noise`). Full-batch
 gradients have no such bias.
 
-Notation: D = number of parameters.
+Singular values are computed by SVD in float64. Half precision has a noise floor of 2^-9 |A| / sqrt(min(m, n)), below
+which they are meaningless, and the eigenvalues of A'A would lose singular values below the square root of the machine
+epsilon. Muon-style updates are nearly orthogonal by construction, so their effective rank shows only how well the
+optimizer orthogonalizes, and nothing about training dynamics.
+
+Notation: D = number of parameters, m = rows, n = columns.
 """
 
 from __future__ import annotations
@@ -32,6 +28,28 @@ from torch import Tensor
 from llama_c4.dynamics.flat_params import FlatLayout, Partition, block_dots, by_tensor
 
 QUANTILES = (0.01, 0.05, 0.25, 0.5, 0.75, 0.95, 0.99)
+
+
+def tensor_dots(layout: FlatLayout, a: Tensor, b: Tensor) -> dict[str, float]:
+    """Compute <a, b> for each tensor of two flat vectors [D]."""
+    return block_dots(layout, by_tensor(layout), a, b)
+
+
+def sum_by_block(dots: Mapping[str, float], partition: Partition) -> dict[str, float]:
+    """Sum per-tensor inner products over each block of a partition."""
+    return {block: math.fsum(dots[name] for name in names) for block, names in partition.items()}
+
+
+def cosine(ab: float, aa: float, bb: float) -> float:
+    """Compute <a, b> / sqrt(<a, a> <b, b>), or NaN if a or b is zero."""
+    # Take the roots first: the product of two small squared norms could underflow.
+    norms = math.sqrt(aa) * math.sqrt(bb)
+    return ab / norms if norms else math.nan
+
+
+def ratio(aa: float, bb: float) -> float:
+    """Compute sqrt(<a, a> / <b, b>), or NaN if b is zero."""
+    return math.sqrt(aa) / math.sqrt(bb) if bb else math.nan
 
 
 @dataclass(frozen=True)
@@ -90,25 +108,3 @@ def summarize(values: Tensor) -> SingularValueSummary:
         participation_ratio=float(relative.square().sum()) ** 2 / sum_fourth_powers if largest else math.nan,
         quantiles=tuple(quantiles.tolist()),
     )
-
-
-def tensor_dots(layout: FlatLayout, a: Tensor, b: Tensor) -> dict[str, float]:
-    """Compute <a, b> for each tensor of two flat vectors [D]."""
-    return block_dots(layout, by_tensor(layout), a, b)
-
-
-def sum_by_block(dots: Mapping[str, float], partition: Partition) -> dict[str, float]:
-    """Sum per-tensor inner products over each block of a partition."""
-    return {block: math.fsum(dots[name] for name in names) for block, names in partition.items()}
-
-
-def cosine(ab: float, aa: float, bb: float) -> float:
-    """Compute <a, b> / sqrt(<a, a> <b, b>), or NaN if a or b is zero."""
-    # Take the roots first: the product of two small squared norms could underflow.
-    norms = math.sqrt(aa) * math.sqrt(bb)
-    return ab / norms if norms else math.nan
-
-
-def ratio(aa: float, bb: float) -> float:
-    """Compute sqrt(<a, a> / <b, b>), or NaN if b is zero."""
-    return math.sqrt(aa) / math.sqrt(bb) if bb else math.nan

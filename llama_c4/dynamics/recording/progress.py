@@ -1,10 +1,8 @@
-"""Progress of a measurement with many Hessian-vector products, so that an interrupted run resumes mid-measurement.
+"""Progress of a long measurement: the state from which an interrupted run resumes it, and progress messages.
 
 A measurement consists of several searches: iterative computations such as a Lanczos run. We store the results of the
 finished searches and the state of the active search. That state is a dict of plain values and tensors, which the search
 updates in place and resumes from.
-
-Progress messages for long measurements.
 """
 
 from __future__ import annotations
@@ -17,6 +15,8 @@ from llama_c4.config.formatting import format_duration
 
 ResumeState = dict[str, Any]
 """State from which an iterative computation resumes; empty before its first step."""
+FIRST_SECONDS, NEXT_SECONDS = 10.0, 60.0
+"""Seconds until the first progress message, and seconds between later messages."""
 
 
 class PartialResult:
@@ -49,10 +49,6 @@ class PartialResult:
         result = cls()
         result._done, result._name, result._state = dict(state["done"]), state["name"], dict(state["standing"])
         return result
-
-
-FIRST_SECONDS, NEXT_SECONDS = 10.0, 60.0
-"""Seconds until the first progress message, and seconds between later messages."""
 
 
 class MeasurementProgress:

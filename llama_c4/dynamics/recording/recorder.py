@@ -26,7 +26,7 @@ from torch import Tensor
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import DYNAMICS_NEEDS, DynamicsConfig
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
-from llama_c4.dynamics.flat_params import FlatLayout, dot
+from llama_c4.dynamics.flat_params import FlatLayout, dot, swap_weights
 from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, Passes
@@ -36,7 +36,7 @@ from llama_c4.dynamics.recording.files import DynamicsFiles
 from llama_c4.dynamics.recording.micro_batches import MicroBatchObserver, MicroBatchRows
 from llama_c4.dynamics.recording.progress import MeasurementProgress, PartialResult, ResumeState
 from llama_c4.dynamics.recording.statistics import STATISTICS, build_secant
-from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient, swap_weights
+from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.optimizer import set_lr
 from llama_c4.runtime.stop_signals import Stopped
@@ -139,11 +139,13 @@ class DynamicsRecorder:
         if not needs_micro_batches(self._config, update.number):
             return
         with self._timed_overhead("noise"):
-            previous, number = self._snapshot, update.number
-            has_previous = previous is not None and previous.number == number - 1
-            previous_gradient = self._layout.views(previous.gradient) if previous is not None and has_previous else None
+            previous = self._get_predecessor(update)
+            previous_gradient = None if previous is None else self._layout.views(previous.gradient)
             self._micro_batch_rows.add(index, gradients, loss_sum, num_targets, previous_gradient)
         self._has_uncollected_rows = True
+
+    def _get_predecessor(self, update: Update) -> Snapshot | None:
+        return self._snapshot if self._snapshot is not None and self._snapshot.number == update.number - 1 else None
 
     def _collect_rows(self) -> None:
         """Add the micro-batch rows that the other ranks have computed since the last call."""
@@ -156,8 +158,7 @@ class DynamicsRecorder:
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
         """Copy the gradient and the weights."""
         with self._timed_overhead("copies"):
-            is_consecutive = self._snapshot is not None and self._snapshot.number == update.number - 1
-            self._previous = self._snapshot if is_consecutive else None
+            self._previous = self._get_predecessor(update)
             gradient = flatten_gradient(self._parameters, self._layout, gradients)
             weights = self._layout.flatten(self._parameters)
             self._snapshot = Snapshot(update.number, update.end_targets - update.targets, lr, loss, gradient, weights)

@@ -6,8 +6,7 @@ Notation: D = number of parameters.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -56,20 +55,3 @@ def flatten_gradient(parameters: Sequence[nn.Parameter], layout: FlatLayout, gra
         remaining = iter(gradients)
         gradients = [torch.zeros_like(p) if p.grad is None else next(remaining) for p in parameters]
     return layout.flatten(gradients)
-
-
-@contextmanager
-def swap_weights(parameters: Sequence[nn.Parameter], layout: FlatLayout, weights: Tensor) -> Iterator[None]:
-    """Temporarily load flat weights [D] into the parameters. They are restored bit-exactly, even after an error."""
-    originals = [p.detach().clone() for p in parameters]
-    try:
-        _copy_weights(parameters, layout.views(weights))
-        yield
-    finally:
-        _copy_weights(parameters, originals)
-
-
-@torch.no_grad()
-def _copy_weights(parameters: Sequence[nn.Parameter], values: Sequence[Tensor]) -> None:
-    for p, value in zip(parameters, values, strict=True):
-        p.copy_(value)

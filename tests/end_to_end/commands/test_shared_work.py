@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.analysis.alignment import AlignmentStudy
+from llama_c4.analysis.alignment import AlignmentMeasurement
 from llama_c4.analysis.measurement import Part
 from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
@@ -71,14 +71,14 @@ def test_analysis_jobs_write_the_same_files_as_the_direct_command(
 def test_failed_part_is_reported_and_other_checkpoints_finish(
     outputs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    measure, errors = AlignmentStudy.run, ["the disk is full"]
+    measure, errors = AlignmentMeasurement.run, ["the disk is full"]
 
-    def run(study: AlignmentStudy, name: str, part: Part) -> None:
+    def run(measurement: AlignmentMeasurement, name: str, part: Part) -> None:
         if errors:
             raise TrainingError(errors.pop())
-        measure(study, name, part)
+        measure(measurement, name, part)
 
-    monkeypatch.setattr(AlignmentStudy, "run", run)
+    monkeypatch.setattr(AlignmentMeasurement, "run", run)
     command = ["analyse", "outputs/a", "outputs/b", *SHORT, "--on", "debug"]
     assert main(command) == 1
     output = capsys.readouterr()

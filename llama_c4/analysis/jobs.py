@@ -1,8 +1,7 @@
-"""Split an analysis into work units for cluster jobs.
+"""Split an analysis into work units for cluster jobs: function calls with JSON arguments that load their checkpoint.
 
-A study is one analysis of one checkpoint, and its work units are called parts. Each unit is a function call with JSON
-arguments that loads its own checkpoint. Submitted jobs store the names and arguments of `measure_part` and
-`state_result`, so these must not be renamed. In their names and arguments, `state` means a checkpoint.
+Submitted jobs store the module, name and keyword arguments of `measure_part` and `merge_results`. An earlier name must
+therefore keep resolving.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from llama_c4.analysis.measurement import make_result_folder, merge_parts, run_part
 from llama_c4.analysis.runner import Analysis, format_result, open_analysis, select_checkpoints
@@ -19,7 +18,23 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.dynamics.hvp_backends import use_hvp_backend
 
 
-def shares(
+class CheckpointWork(NamedTuple):
+    """The work units of one checkpoint.
+
+    Attributes:
+        checkpoint: Path of the checkpoint.
+        cache_identity: Identity of its token cache.
+        arguments: The arguments of `merge_results`.
+        parts: Label → the arguments of `measure_part`, for each part.
+    """
+
+    checkpoint: Path
+    cache_identity: str
+    arguments: dict[str, Any]
+    parts: dict[str, dict[str, Any]]
+
+
+def list_work(
     path: Path,
     settings: AnalysisConfig,
     overrides: list[str],
@@ -28,14 +43,10 @@ def shares(
     worker: int | None,
     local_overrides: Sequence[str],
     trust_code: bool = False,
-) -> Iterator[tuple[Path, str, dict[str, Any], list[dict[str, str]]]]:
+) -> Iterator[CheckpointWork]:
     """Load and validate each checkpoint, and list its work units.
 
     See `run_analysis` and `open_analysis` for the arguments.
-
-    Yields:
-        The checkpoint path, the identity of its token cache, the arguments of `state_result`, and the additional
-        `measure_part` arguments for each part.
     """
     for checkpoint in select_checkpoints(path, at):
         analysis = open_analysis(
@@ -49,22 +60,22 @@ def shares(
             "worker": worker,
             **({"trust_code": True} if trust_code else {}),
         }
-        yield (
-            analysis.checkpoint,
-            analysis.metadata["cache_identity"],
-            arguments,
-            [{"study": study.name, "part": part} for study in analysis.studies for part in study.parts],
-        )
+        parts = {
+            f"{measurement.name}, {part}": arguments | {"study": measurement.name, "part": part}
+            for measurement in analysis.measurements
+            for part in measurement.parts
+        }
+        yield CheckpointWork(analysis.checkpoint, analysis.metadata["cache_identity"], arguments, parts)
 
 
-def measure_part(*, study: str, part: str, **of_state: Any) -> str:
-    """Finish one part of a study. `of_state` holds the arguments that `shares` yields for the checkpoint.
+def measure_part(*, study: str, part: str, **arguments: Any) -> str:
+    """Finish one part of the measurement named `study`. `arguments` are `CheckpointWork.arguments`.
 
     Raises:
         TrainingError: Another process has locked the part.
     """
-    analysis = _open_from_arguments(**of_state)
-    selected = next(candidate for candidate in analysis.studies if candidate.name == study)
+    analysis = _open_from_arguments(**arguments)
+    selected = next(candidate for candidate in analysis.measurements if candidate.name == study)
     with use_hvp_backend(analysis.hessian, analysis.model):
         if not run_part(selected, part, analysis.folder, analysis.metadata):
             raise TrainingError(
@@ -73,18 +84,24 @@ def measure_part(*, study: str, part: str, **of_state: Any) -> str:
     return f"{analysis.heading}: {study}, {part}"
 
 
-def state_result(**of_state: Any) -> str:
-    """Merge the parts of a checkpoint's studies, and format the results like `run_analysis`.
+def merge_results(**arguments: Any) -> str:
+    """Merge the parts of a checkpoint's measurements, and format the results like `run_analysis`.
 
     Raises:
         TrainingError: Some parts are unfinished.
     """
-    analysis = _open_from_arguments(**of_state)
-    result_paths = {study.name: merge_parts(study, analysis.folder, analysis.metadata) for study in analysis.studies}
+    analysis = _open_from_arguments(**arguments)
+    result_paths = {
+        measurement.name: merge_parts(measurement, analysis.folder, analysis.metadata)
+        for measurement in analysis.measurements
+    }
     if unfinished := [name for name, path in result_paths.items() if path is None]:
         raise TrainingError(f"parts of {', '.join(unfinished)} are unfinished. Run the same command to resume.")
-    results = [format_result(study, result_paths[study.name]) for study in analysis.studies]
+    results = [format_result(measurement, result_paths[measurement.name]) for measurement in analysis.measurements]
     return "\n".join([analysis.heading, *filter(None, [analysis.check_recorded_loss()]), *results])
+
+
+state_result = merge_results  # the name in the job folders of earlier releases
 
 
 def _open_from_arguments(
