@@ -10,7 +10,6 @@ because a step is so short that other load on the machine would dominate wall ti
 from __future__ import annotations
 
 import argparse
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median
@@ -22,7 +21,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients
 from llama_c4.run.build import build_run_model
 from llama_c4.tools.profiling.cli import build_benchmark_parser, format_ratio, print_report
-from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved, time_updates
+from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved, time_call, time_updates
 from llama_c4.tools.profiling.workload import set_up_cpu_run
 
 GRAD_CLIP = 1.0
@@ -55,9 +54,7 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
     def update() -> tuple[float, float]:
         for p, g in zip(parameters, gradients, strict=True):
             p.grad = g.clone()
-        start = time.process_time()
-        STEP_FUNCTIONS[name](parameters, optimizer)
-        seconds = time.process_time() - start
+        seconds, _ = time_call(lambda: STEP_FUNCTIONS[name](parameters, optimizer))
         return seconds, sum(float(p.detach().double().square().sum()) for p in parameters) ** 0.5
 
     return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -35,7 +34,14 @@ from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import SwiGLU
 from llama_c4.run.build import build_run_model
 from llama_c4.tools.profiling.cli import build_benchmark_parser, print_report
-from llama_c4.tools.profiling.interleave import Result, Turns, median_ratio, run_interleaved_after, time_updates
+from llama_c4.tools.profiling.interleave import (
+    Result,
+    Turns,
+    median_ratio,
+    run_interleaved_after,
+    time_call,
+    time_updates,
+)
 from llama_c4.tools.profiling.workload import random_batch, set_up_cpu_run
 
 REFERENCE_BACKENDS = ("runtime.attention=reference", "runtime.loss=plain")
@@ -137,9 +143,7 @@ def _measure(name: str, options: argparse.Namespace, reference: Path, turns: Tur
         compute = CANDIDATES[name](options, stack)
 
         def update() -> tuple[float, float]:
-            start = time.process_time()
-            actual = compute()
-            seconds = time.process_time() - start
+            seconds, actual = time_call(compute)
             expected = torch.load(reference, mmap=True)
             return seconds, float((actual.double() - expected).norm() / expected.norm())
 

@@ -9,7 +9,6 @@ CPU time, so other load on the machine has little effect.
 from __future__ import annotations
 
 import argparse
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median
@@ -22,7 +21,7 @@ from llama_c4.data.batch import Batch
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.tools.profiling.cli import build_benchmark_parser, print_report
-from llama_c4.tools.profiling.interleave import Result, median_ratio, run_interleaved_in_process
+from llama_c4.tools.profiling.interleave import Result, median_ratio, run_interleaved_in_process, time_call
 from llama_c4.tools.profiling.workload import random_batch, set_up_cpu_run
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
@@ -46,10 +45,7 @@ def measure(options: argparse.Namespace) -> dict[str, Result]:
         loss.backward()
 
     def time_micro_batch(process: Callable[[Batch], None], rng: torch.Generator) -> float:
-        batch = random_batch(config.model, options.micro_batch_size, rng)
-        start = time.process_time()
-        process(batch)
-        return time.process_time() - start
+        return time_call(partial(process, random_batch(config.model, options.micro_batch_size, rng)))[0]
 
     candidates = {BASELINE_NAME: partial(time_micro_batch, plain, torch.Generator().manual_seed(0))}
     for name in options.accumulators:
@@ -77,11 +73,7 @@ def time_accumulator_add(gradients: Sequence[Tensor], name: str) -> float:
     """Measure the CPU seconds for adding one gradient to an accumulator, as the median of nine repetitions."""
     accumulator = ACCUMULATORS[name](gradients, 100)
     accumulator.calibrate(gradients)
-    seconds = []
-    for _ in range(10):
-        start = time.process_time()
-        accumulator.add(gradients)
-        seconds.append(time.process_time() - start)
+    seconds = [time_call(lambda: accumulator.add(gradients))[0] for _ in range(10)]
     return median(seconds[1:])
 
 

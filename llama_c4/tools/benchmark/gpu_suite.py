@@ -16,7 +16,6 @@ Exit codes: 0 on success, 1 if a step failed or has no result, 2 if there is no 
 
 from __future__ import annotations
 
-import argparse
 import subprocess
 import sys
 import time
@@ -34,6 +33,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import append_json_line, write_text
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.measure import measure_runs
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
@@ -104,20 +104,16 @@ class Goal:
         value_text, verdict = "–", "not measured"
         if value is not None:
             is_reached = value >= self.bound if self.is_lower_bound else value <= self.bound
-            value_text, verdict = (
-                format(value, self.format_spec),
-                "trial" if is_trial else "reached" if is_reached else "missed",
-            )
+            value_text = format(value, self.format_spec)
+            verdict = "trial" if is_trial else "reached" if is_reached else "missed"
         goal_text = f"{'≥' if self.is_lower_bound else '≤'} {self.bound:{self.format_spec}}"
         published_text = "" if self.published is None else format(self.published, self.format_spec)
         return f"| {self.label:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
 
 
-def _build_throughput_getter(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
+def _throughput(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
     """Build a getter for a run's throughput in tokens per second, or relative to a baseline run."""
-    return lambda results: (
-        results[run]["targets_per_second"] / (results[baseline]["targets_per_second"] if baseline else 1)
-    )
+    return lambda r: r[run]["targets_per_second"] / (r[baseline]["targets_per_second"] if baseline else 1)
 
 
 def _compute_cuda_graph_loss_error(results: Results) -> float:
@@ -126,52 +122,30 @@ def _compute_cuda_graph_loss_error(results: Results) -> float:
     return max(abs(with_graph / without - 1) for with_graph, without in pairs)
 
 
-def _build_max_getter(key: str) -> Callable[[Results], float | None]:
+def _maximum(key: str) -> Callable[[Results], float | None]:
     """Build a getter for the maximum of `key` over all runs that report it."""
     return lambda results: max((run[key] for run in results.values() if run.get(key) is not None), default=None)
 
 
 GOALS = (
-    Goal(
-        "20m, 128 × 1024 targets per update: targets/s", _build_throughput_getter("20m"), 1.9e6, True, published=1.842e6
-    ),
+    Goal("20m, 128 × 1024 targets per update: targets/s", _throughput("20m"), 1.9e6, True, published=1.842e6),
     Goal("20m, peak memory: GiB", lambda r: r["20m"]["peak_memory_bytes"] / 2**30, 12, False, ".1f", 20.5),
-    Goal("90m, 32 × 1024 targets per update: targets/s", _build_throughput_getter("90m"), 513e3, True, published=513e3),
-    Goal(
-        "packed-4 vs one model, same batch",
-        _build_throughput_getter("packed-4", baseline="20m"),
-        0.98,
-        True,
-        ".2f",
-        0.98,
-    ),
-    Goal(
-        "packed-8 vs one model, same batch",
-        _build_throughput_getter("packed-8", baseline="20m"),
-        0.96,
-        True,
-        ".2f",
-        0.93,
-    ),
+    Goal("90m, 32 × 1024 targets per update: targets/s", _throughput("90m"), 513e3, True, published=513e3),
+    Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98),
+    Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, True, ".2f", 0.93),
     Goal(
         "20m, 11 × (4 × 512) as a CUDA graph: targets/s",
-        _build_throughput_getter("accumulation-graph"),
+        _throughput("accumulation-graph"),
         900e3,
         True,
         published=854e3,
     ),
     # This run is host-bound. The value that tiny-llm published is for updates without gradient accumulation.
-    Goal(
-        "20m, 11 × (4 × 512), no CUDA graph: targets/s",
-        _build_throughput_getter("accumulation"),
-        187e3,
-        True,
-        published=187e3,
-    ),
+    Goal("20m, 11 × (4 × 512), no CUDA graph: targets/s", _throughput("accumulation"), 187e3, True, published=187e3),
     # The bound is loose because it covers 170 nondeterministic bfloat16 updates. `parity` has tighter bounds.
     Goal("max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, 0.01, False, ".1e"),
-    Goal("recompilations after warm-up, max over runs", _build_max_getter("recompilations"), 0, False),
-    Goal("host syncs per update, max over runs", _build_max_getter("host_syncs_per_update"), 0, False, ".2f"),
+    Goal("recompilations after warm-up, max over runs", _maximum("recompilations"), 0, False),
+    Goal("host syncs per update, max over runs", _maximum("host_syncs_per_update"), 0, False, ".2f"),
 )
 
 
@@ -288,7 +262,7 @@ def _format_machine(environment: Mapping[str, Any]) -> str:
 
 def main() -> None:
     """Run the suite and print the Markdown summary."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = build_benchmark_parser(__doc__)
     parser.add_argument(
         "--runs", nargs="+", choices=SUITE_STEPS, default=SUITE_STEPS, metavar="RUN", help=", ".join(SUITE_STEPS)
     )

@@ -21,7 +21,7 @@ from llama_c4.optim.optimizer import set_lr
 from llama_c4.optim.param_groups import describe_parameters
 from llama_c4.run.build import build_run_model
 from llama_c4.tools.profiling.cli import build_benchmark_parser, format_ratio, print_report
-from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved, time_updates
+from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved, time_call, time_updates
 from llama_c4.tools.profiling.workload import set_up_cpu_run
 
 LR = 1e-3
@@ -48,9 +48,7 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
         set_lr(optimizer, LR)
 
     def update() -> tuple[float, float]:
-        start = time.perf_counter()
-        optimizer.step()
-        seconds = time.perf_counter() - start
+        seconds, _ = time_call(optimizer.step, clock=time.perf_counter)
         return seconds, sum(float(p.detach().square().sum()) for p in matrices) ** 0.5
 
     return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)

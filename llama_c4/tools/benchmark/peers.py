@@ -40,7 +40,14 @@ from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
 from llama_c4.tools.benchmark import peer_models
 from llama_c4.tools.profiling.cli import build_benchmark_parser, build_overrides, format_ratio, print_report
-from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved_after, summarize_updates, time_updates
+from llama_c4.tools.profiling.interleave import (
+    Result,
+    Turns,
+    run_interleaved_after,
+    summarize_updates,
+    time_call,
+    time_updates,
+)
 from llama_c4.tools.profiling.workload import compose_cpu_config, random_batch, set_up_cpu_run
 
 
@@ -117,10 +124,7 @@ def _measure(name: str, options: argparse.Namespace, weights: Path, turns: Turns
     step = _build_our_step(options, peer) if peer.model is None else _build_peer_step(options, peer, weights)
 
     def update() -> tuple[float, float]:
-        batch = next(batches)
-        start = time.perf_counter()
-        loss = step(batch)
-        return time.perf_counter() - start, loss
+        return time_call(partial(step, next(batches)), clock=time.perf_counter)
 
     return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
@@ -175,10 +179,8 @@ def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> 
                 return float(loss_fn(batch.tokens, batch.targets))
 
         return evaluate
-    optimizer, max_grad_norm = (
-        _build_adamw(config.optim, model, fused=True if peer.has_our_settings else None),
-        _get_clip_norm(config.optim),
-    )
+    optimizer = _build_adamw(config.optim, model, fused=True if peer.has_our_settings else None)
+    max_grad_norm = _get_clip_norm(config.optim)
 
     def train(batch: Batch) -> float:
         with autocast():

@@ -10,7 +10,6 @@ compute time. Kernels inside a CUDA graph are not counted.
 
 from __future__ import annotations
 
-import argparse
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -30,6 +29,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.timed_run import train_briefly
 from llama_c4.training_plan import Update
 
@@ -215,7 +215,7 @@ def format_traffic_table(calls: Mapping[str, KernelStats], targets: int) -> str:
 
 def main(args: Sequence[str] | None = None) -> None:
     """Count the traffic and print the table. Exits with code 2 if there is no GPU or an override is invalid."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = build_benchmark_parser(__doc__)
     parser.add_argument("overrides", nargs="*", metavar="OVERRIDE", help="overrides, as for llama-c4 train")
     for option, (default, help_text) in SPEEDS.items():
         parser.add_argument(

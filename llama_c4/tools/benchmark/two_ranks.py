@@ -10,7 +10,6 @@ Exit codes: 0 if all cases agree, 1 otherwise, 2 if there are fewer than two GPU
 
 from __future__ import annotations
 
-import argparse
 import json
 import logging
 import tempfile
@@ -25,6 +24,7 @@ from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.run.train import run_training
+from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.local_ranks import run_on_ranks
 
 SHARED_OVERRIDES = (
@@ -78,7 +78,7 @@ def compare_world_sizes(cases: Sequence[str], device: str, folder: Path) -> dict
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the check, and print one line per case."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = build_benchmark_parser(__doc__)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="default: cuda")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), metavar="CASE", help=", ".join(CASES))
     options = parser.parse_args(args)

@@ -1,11 +1,10 @@
 """Implementation of `llama-c4 parity`: train a few updates with each available implementation and compare them.
 
-Training trace of a configuration over a few updates: the losses, the first gradient and the final weights.
+A trace holds the losses, the first gradient and the final weights of one configuration. Traces use the real training
+engine, and the same random tokens for every implementation. Two traces should therefore differ only by rounding; a
+larger difference indicates a bug.
 
-Traces use the real training engine, and the same random tokens for every implementation. Two traces should therefore
-differ only by rounding; a larger difference indicates a bug.
-
-Notation: N = number of workers (model replicas; usually 1), D = number of parameters, T = context length.
+Notation: N = number of workers (usually 1), D = number of parameters, T = context length.
 """
 
 from __future__ import annotations
@@ -49,6 +48,14 @@ from llama_c4.training_plan import Progress, TrainingPlan
 ALLOWED_KEYS = ("model", "optim", "runtime=", "runtime.device=", "runtime.precision=", "runtime.threads=")
 """Prefixes of the overrides that the command accepts. The parity cases set everything else."""
 ROW_FORMAT = "{:26s} {:12s} {:10s} {:>8s} {:>8s} {:>8s} {:>8s}   {:24s} {}"
+Tensors = Mapping[str, Tensor]
+"""Tensors keyed by llama_c4's parameter names."""
+Build = Callable[[RunConfig, Runtime, TrainingPlan], Engine]
+NEGLIGIBLE_SHARE = 1e-3
+"""Lower bound on the denominator of a tensor's relative error, as a fraction of the whole gradient's norm.
+
+Without it, the rounding noise in a vanishing gradient would appear as a large relative error.
+"""
 
 
 def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
@@ -67,12 +74,8 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
     if unsupported := [override for override in overrides if not override.startswith(ALLOWED_KEYS)]:
         hint = f"parity accepts only {', '.join(ALLOWED_KEYS)} and sets the rest itself. Remove this override."
         raise ConfigError(*(f"{override}: {hint}" for override in unsupported))
-    print(
-        ROW_FORMAT.format(
-            "case", "reference", "precision", "loss", "gradient", "tensor", "weights", "tolerances", "ok"
-        ),
-        flush=True,
-    )
+    headings = ("case", "reference", "precision", "loss", "gradient", "tensor", "weights", "tolerances", "ok")
+    print(ROW_FORMAT.format(*headings), flush=True)
     tracer, outcomes = _CaseTracer(overrides), Counter[str]()
     for case in CASES:
         if case.group in skip:
@@ -164,12 +167,8 @@ class _CaseTracer:
 
     def trace_reference(self, case: ParityCase) -> Trace:
         """Train the reference configuration of a case."""
-        return concat_traces(
-            [
-                self._cached_reference(case.shared_overrides, i)
-                for i in range(NUM_WORKERS if case.kind == "workers" else 1)
-            ]
-        )
+        workers = range(NUM_WORKERS if case.kind == "workers" else 1)
+        return _concat_traces([self._cached_reference(case.shared_overrides, worker) for worker in workers])
 
     def trace_variant(self, case: ParityCase) -> Trace:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
@@ -182,23 +181,8 @@ class _CaseTracer:
 
     def _compose(self, *overrides: str) -> RunConfig:
         """Compose a config. If a key is overridden several times, the last override wins."""
-        return compose_config(
-            list(
-                {
-                    override.partition("=")[0]: override for override in (*self._common, *PLAIN_OVERRIDES, *overrides)
-                }.values()
-            )
-        )
-
-
-Tensors = Mapping[str, Tensor]
-"""Tensors keyed by llama_c4's parameter names."""
-Build = Callable[[RunConfig, Runtime, TrainingPlan], Engine]
-NEGLIGIBLE_SHARE = 1e-3
-"""Lower bound on the denominator of a tensor's relative error, as a fraction of the whole gradient's norm.
-
-Without it, the rounding noise in a vanishing gradient would appear as a large relative error.
-"""
+        by_key = {override.partition("=")[0]: override for override in (*self._common, *PLAIN_OVERRIDES, *overrides)}
+        return compose_config(list(by_key.values()))
 
 
 @dataclass(frozen=True)
@@ -238,7 +222,7 @@ class Trace:
         return float(losses), float(gradient), float(max_tensor_error), float(weight_change)
 
 
-def concat_traces(traces: Sequence[Trace]) -> Trace:
+def _concat_traces(traces: Sequence[Trace]) -> Trace:
     """Concatenate single-model traces into one trace with a worker for each."""
     losses = torch.cat([trace.losses for trace in traces], dim=1)
     gradient, start, end = (
@@ -266,12 +250,8 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
         tokens = tokens[0]
     initial_weights, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
     labels[..., : plan.update(0).end_sequence, ::8] = IGNORE_INDEX
-    losses, gradient, sequences_per_micro_step, num_splits = (
-        [],
-        initial_weights,
-        count_micro_step_sequences(config),
-        config.topology.num_data_shards,
-    )
+    losses, gradient = [], initial_weights
+    sequences_per_micro_step, num_splits = count_micro_step_sequences(config), config.topology.num_data_shards
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
         for first in range(update.first_sequence, update.end_sequence, sequences_per_micro_step):

@@ -7,6 +7,7 @@ python -m llama_c4.tools.physics.crossed_seeds outputs/demo_seeds
 from __future__ import annotations
 
 import argparse
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -25,9 +26,9 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     Raises:
         ConfigError: A pair has no finite final loss, or the runs differ in more than their seeds.
     """
-    if len(configs := group_by_recipe(runs)) != 1:
+    if len(recipes := group_by_recipe(runs)) != 1:
         raise ConfigError(
-            f"found {len(configs)} recipes, expected one. Pass a folder whose runs differ only in {SEED_KEY} and "
+            f"found {len(recipes)} recipes, expected one. Pass a folder whose runs differ only in {SEED_KEY} and "
             f"{DATA_SEED}."
         )
     losses = {
@@ -35,12 +36,7 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     }
     init_seeds = sorted({run.settings[SEED_KEY] for run in runs})
     data_seeds = sorted({run.settings[DATA_SEED] for run in runs if run.settings.get(DATA_SEED) is not None})
-    if missing := [
-        (init_seed, data_seed)
-        for init_seed in init_seeds
-        for data_seed in data_seeds
-        if losses.get((init_seed, data_seed)) is None
-    ]:
+    if missing := [pair for pair in product(init_seeds, data_seeds) if losses.get(pair) is None]:
         listed = ", ".join(f"{SEED_KEY}={init_seed} {DATA_SEED}={data_seed}" for init_seed, data_seed in missing[:3])
         raise ConfigError(f"{len(missing)} seed pairs have no final loss, such as {listed}. Run them first.")
     if min(len(init_seeds), len(data_seeds)) < 2:
@@ -48,11 +44,8 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
             f"found {len(init_seeds)} initialization seeds and {len(data_seeds)} data seeds; "
             "expected at least two of each."
         )
-    return (
-        init_seeds,
-        data_seeds,
-        np.array([[losses[init_seed, data_seed] for data_seed in data_seeds] for init_seed in init_seeds], dtype=float),
-    )
+    table = [[losses[init_seed, data_seed] for data_seed in data_seeds] for init_seed in init_seeds]
+    return init_seeds, data_seeds, np.array(table, dtype=float)
 
 
 def main() -> None:

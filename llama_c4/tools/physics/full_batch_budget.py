@@ -44,15 +44,15 @@ class UpdatesLaw:
         return self.s_min * (1 + self.b_noise / batch_tokens)
 
 
-def count_updates_to_loss(configuration: Recipe, loss: float) -> float:
-    """Count the updates until a configuration's validation loss, averaged over its seeds, reaches `loss`.
+def count_updates_to_loss(recipe: Recipe, loss: float) -> float:
+    """Count the updates until a recipe's validation loss, averaged over its seeds, reaches `loss`.
 
     The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
     the loss is never reached or a seed diverged.
     """
-    if any(run.is_diverged for run in configuration.runs):
+    if any(run.is_diverged for run in recipe.runs):
         return math.inf
-    curves = [{r["update"]: r["loss"] for r in run.get_records("validation")} for run in configuration.runs]
+    curves = [{r["update"]: r["loss"] for r in run.get_records("validation")} for run in recipe.runs]
     updates = sorted(set(curves[0]).intersection(*curves))
     if not updates:
         return math.inf
@@ -60,14 +60,14 @@ def count_updates_to_loss(configuration: Recipe, loss: float) -> float:
     return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
-def find_fastest_recipes(configurations: Sequence[Recipe], loss: float) -> dict[int, tuple[float, Recipe]]:
-    """Map each batch size B that reached the loss without repeating data to S(B) and its fastest configuration."""
+def find_fastest_recipes(recipes: Sequence[Recipe], loss: float) -> dict[int, tuple[float, Recipe]]:
+    """Map each batch size B that reached the loss without repeating data to S(B) and its fastest recipe."""
     best: dict[int, tuple[float, Recipe]] = {}
-    for configuration in configurations:
-        settings, updates = configuration.runs[0].settings, count_updates_to_loss(configuration, loss)
+    for recipe in recipes:
+        settings, updates = recipe.runs[0].settings, count_updates_to_loss(recipe, loss)
         batch_tokens = settings["training.batch_tokens"]
         if settings.get("data.fixed_tokens") is None and updates < best.get(batch_tokens, (math.inf,))[0]:
-            best[batch_tokens] = updates, configuration
+            best[batch_tokens] = updates, recipe
     return dict(sorted(best.items()))
 
 
@@ -111,8 +111,8 @@ def main() -> None:
     except UserError as error:
         parser.error(str(error))
     print("| targets per update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
-    for size, (updates, configuration) in best.items():
-        print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {configuration.runs[0].lr} |")
+    for size, (updates, recipe) in best.items():
+        print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {recipe.runs[0].lr} |")
     print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), RMS relative error {law.residual:.1%}")
     print(f"full batch of {args.fixed_tokens:,} targets: {law.updates(args.fixed_tokens):.1f} updates")
 

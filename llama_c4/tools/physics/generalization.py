@@ -32,9 +32,9 @@ HEADINGS = (
 )
 
 
-def describe_data(configuration: Recipe) -> str:
-    """Describe the training data of a configuration (runs that differ only in their seeds)."""
-    settings = configuration.runs[0].settings
+def describe_data(recipe: Recipe) -> str:
+    """Describe the training data of a recipe."""
+    settings = recipe.runs[0].settings
     fixed_tokens = settings.get("data.fixed_tokens")
     if fixed_tokens is None:
         return "fresh data"
@@ -42,24 +42,24 @@ def describe_data(configuration: Recipe) -> str:
     return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed targets"
 
 
-def format_row(configuration: Recipe) -> tuple[str, ...]:
+def format_row(recipe: Recipe) -> tuple[str, ...]:
     """Format one table row for `HEADINGS`. Losses are in nats per token, as mean ± standard deviation over seeds."""
-    run = configuration.runs[0]
+    run = recipe.runs[0]
     return (
-        describe_data(configuration),
+        describe_data(recipe),
         formatting.format_integer(run.settings.get("training.batch_tokens")),
         formatting.format_integer(run.update),
         formatting.format_compact(run.targets),
-        formatting.format_integer(len(configuration.runs)),
-        _format_seed_mean(configuration, lambda run: run.training_sample_loss),
-        _format_seed_mean(configuration, lambda run: run.subset_loss),  # latest loss on the validation subset
-        _format_seed_mean(configuration, lambda run: run.best_subset_loss),
+        formatting.format_integer(len(recipe.runs)),
+        _format_seed_mean(recipe, lambda run: run.training_sample_loss),
+        _format_seed_mean(recipe, lambda run: run.subset_loss),  # latest loss on the validation subset
+        _format_seed_mean(recipe, lambda run: run.best_subset_loss),
     )
 
 
-def _format_seed_mean(configuration: Recipe, get_loss: Callable[[RunSummary], float | None]) -> str:
-    losses = [loss for run in configuration.runs if (loss := get_loss(run)) is not None]
-    if len(losses) < len(configuration.runs):
+def _format_seed_mean(recipe: Recipe, get_loss: Callable[[RunSummary], float | None]) -> str:
+    losses = [loss for run in recipe.runs if (loss := get_loss(run)) is not None]
+    if len(losses) < len(recipe.runs):
         return formatting.MISSING_VALUE_TEXT
     return formatting.format_loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
 
@@ -71,12 +71,12 @@ def read_loss_pairs(run: RunSummary) -> list[tuple[float, float]]:
     return [(r["loss"], validation[r["update"]]) for r in sampled if r["update"] in validation]
 
 
-def draw(axes: Axes, configurations: Sequence[Recipe]) -> None:
-    """Draw one line per seed, colored by configuration, with a marker at its end. Training progresses to the right."""
-    for index, configuration in enumerate(configurations):
-        for seed, run in enumerate(configuration.runs):
+def draw(axes: Axes, recipes: Sequence[Recipe]) -> None:
+    """Draw one line per seed, colored by recipe, with a marker at its end. Training progresses to the right."""
+    for index, recipe in enumerate(recipes):
+        for seed, run in enumerate(recipe.runs):
             x, y = zip(*read_loss_pairs(run), strict=True)
-            label = f"{describe_data(configuration)}, {run.update} updates" if seed == 0 else None
+            label = f"{describe_data(recipe)}, {run.update} updates" if seed == 0 else None
             (line,) = axes.plot(x, y, color=LIGHT_COLORS[f"s{index}"], linewidth=1.4, label=label)
             axes.plot(x[-1:], y[-1:], MARKERS[index], color=line.get_color())
     axes.invert_xaxis()
@@ -90,18 +90,12 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="PNG file to write")
     args = parser.parse_args()
     try:
-        configurations = [
-            configuration
-            for configuration in group_by_recipe(scan(args.runs))
-            if all(map(read_loss_pairs, configuration.runs))
-        ]
+        recipes = [recipe for recipe in group_by_recipe(scan(args.runs)) if all(map(read_loss_pairs, recipe.runs))]
     except UserError as error:
         parser.error(str(error))
-    for row in (HEADINGS, ("---",) * len(HEADINGS), *(format_row(configuration) for configuration in configurations)):
+    for row in (HEADINGS, ("---",) * len(HEADINGS), *(format_row(recipe) for recipe in recipes)):
         print(f"| {' | '.join(row)} |")
-    args.out.write_bytes(
-        render_custom_png("Full batch, small batches, fresh data", partial(draw, configurations=configurations))
-    )
+    args.out.write_bytes(render_custom_png("Full batch, small batches, fresh data", partial(draw, recipes=recipes)))
 
 
 if __name__ == "__main__":

@@ -1,20 +1,15 @@
-"""Critical batch size: below the gradient noise scale, doubling the batch size halves the number of updates.
+"""Reproduce the critical batch size and the edge of stability on tiny tanh MLPs, which afford thousands of updates.
 
-With the learning rate tuned for each batch size B, reaching a given loss takes S = S_min (1 + B_noise / B) updates.
-Below B_noise, a larger batch averages out noise; above it, the extra examples are mostly wasted (McCandlish et al.
-2018, arXiv 1812.06162). The task is to fit a small MLP (the student) to the noisy outputs of a random MLP (the
-teacher). The law describes the expected loss, so we average over many replicas of the student that each draw fresh
-examples.
+Critical batch size: with the learning rate tuned for each batch size B, reaching a given loss takes
+S = S_min (1 + B_noise / B) updates. Below B_noise, a larger batch averages out noise; above it, the extra examples are
+mostly wasted (McCandlish et al. 2018, arXiv 1812.06162). The task is to fit a small MLP (the student) to the noisy
+outputs of a random MLP (the teacher). The law describes the expected loss, so we average over many replicas of the
+student that each draw fresh examples.
 
-Progressive sharpening and the edge of stability in full-batch training.
-
-While training is stable, the optimizer moves toward regions of higher curvature. Once the preconditioned sharpness
-reaches the threshold in `optim.stability_threshold`, the iterates oscillate along the top eigenvector. This holds the
-sharpness at the threshold while the loss keeps falling (Cohen et al. 2021, 2022: arXiv 2103.00065, 2207.14484).
-
-A tiny tanh MLP without biases, with a scalar output and squared loss, for experiments with thousands of updates.
-
-Replicas of the network are trained in parallel along a leading dimension.
+Edge of stability: while full-batch training is stable, the optimizer moves toward regions of higher curvature. Once
+the preconditioned sharpness reaches the threshold in `optim.stability_threshold`, the iterates oscillate along the top
+eigenvector. This holds the sharpness at the threshold while the loss keeps falling (Cohen et al. 2021, 2022: arXiv
+2103.00065, 2207.14484).
 """
 
 from __future__ import annotations
@@ -35,6 +30,45 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.stability_threshold import compute_stability_scale
+
+
+class TanhNetwork(nn.Module):
+    """x ↦ tanh(… tanh(x W_1) …) W_n. One example plays the role of one predicted token in a language model.
+
+    Args:
+        sizes: Input size, hidden sizes, and 1 for the output.
+        generator: Samples the weights from a normal distribution with standard deviation gain / sqrt(fan-in).
+        gain: Gain of the hidden layers. Above 1, the function is harder to learn.
+        replicas: Number of replicas, all with the same initial weights. They train in parallel along a
+            leading dimension, which None omits.
+    """
+
+    def __init__(
+        self, sizes: Sequence[int], generator: torch.Generator, *, gain: float = 1.0, replicas: int | None = None
+    ) -> None:
+        super().__init__()
+        gains = [gain] * (len(sizes) - 2) + [1.0]
+        weights = [
+            torch.randn(inputs, outputs, generator=generator) * (layer_gain / math.sqrt(inputs))
+            for inputs, outputs, layer_gain in zip(sizes, sizes[1:], gains, strict=False)
+        ]
+        if replicas is not None:
+            weights = [weight.expand(replicas, *weight.shape).clone() for weight in weights]
+        self.weights = nn.ParameterList(weights)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map inputs [examples, inputs] to outputs [examples]. Replicas add a leading dimension."""
+        *hidden, last = self.weights
+        for weight in hidden:
+            x = torch.tanh(x @ weight)
+        return (x @ last).squeeze(-1)
+
+    def loss_sum(self, x: Tensor, labels: Tensor) -> Tensor:
+        """Compute the scalar Σ (output - label)² / 2 over all examples and replicas."""
+        return (self(x) - labels).square().sum() / 2
+
+
+# --- critical batch size ----------------------------------------------------------------------------------------------
 
 LAYER_SIZES, GAIN, LABEL_NOISE = (2, 16, 1), 2.0, 1.0
 TARGET_LOSS_FRACTION = 0.03
@@ -122,6 +156,8 @@ def _compute_losses(network: TanhNetwork, x: Tensor, labels: Tensor) -> Tensor:
     return (network(x) - labels).square().mean(-1) / 2
 
 
+# --- edge of stability ------------------------------------------------------------------------------------------------
+
 NUM_EXAMPLES, INPUT_SIZE, HIDDEN_SIZE = 32, 4, 32
 
 
@@ -166,38 +202,3 @@ def track_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int =
                 scale = compute_stability_scale(optimizer, objective.parameters)
                 extremes, eigenvectors = relative_sharpness(hessian, scale, warm_start=eigenvectors)
             yield SharpnessPoint(update, objective.loss(), extremes.top[0].value)
-
-
-class TanhNetwork(nn.Module):
-    """x ↦ tanh(… tanh(x W_1) …) W_n. One example plays the role of one predicted token in a language model.
-
-    Args:
-        sizes: Input size, hidden sizes, and 1 for the output.
-        generator: Samples the weights from a normal distribution with standard deviation gain / sqrt(fan-in).
-        gain: Gain of the hidden layers. Above 1, the function is harder to learn.
-        replicas: Number of replicas, all with the same initial weights. None omits the leading dimension.
-    """
-
-    def __init__(
-        self, sizes: Sequence[int], generator: torch.Generator, *, gain: float = 1.0, replicas: int | None = None
-    ) -> None:
-        super().__init__()
-        gains = [gain] * (len(sizes) - 2) + [1.0]
-        weights = [
-            torch.randn(inputs, outputs, generator=generator) * (layer_gain / math.sqrt(inputs))
-            for inputs, outputs, layer_gain in zip(sizes, sizes[1:], gains, strict=False)
-        ]
-        if replicas is not None:
-            weights = [weight.expand(replicas, *weight.shape).clone() for weight in weights]
-        self.weights = nn.ParameterList(weights)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Map inputs [examples, inputs] to outputs [examples]. Replicas add a leading dimension."""
-        *hidden, last = self.weights
-        for weight in hidden:
-            x = torch.tanh(x @ weight)
-        return (x @ last).squeeze(-1)
-
-    def loss_sum(self, x: Tensor, labels: Tensor) -> Tensor:
-        """Compute the scalar Σ (output - label)² / 2 over all examples and replicas."""
-        return (self(x) - labels).square().sum() / 2

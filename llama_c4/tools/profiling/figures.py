@@ -32,54 +32,28 @@ def write_figure(path: Path, image: bytes) -> None:
 def render_tuning_figure(candidates: Sequence[CandidateResult]) -> bytes:
     """Plot throughput and memory against micro-batch size, for eager and compiled runs.
 
-    Each candidate is one combination of settings; its `rate` is tokens per second, or 0 if it failed or used too much
-    memory. Such rejected candidates are marked on the x axis. Candidates that vary more than the micro-batch size and
+    Candidates that are not usable are marked on the x axis. Candidates that vary more than the micro-batch size and
     compilation are drawn as dots.
     """
     return render_custom_png("Training throughput by micro-batch size", lambda axes: _draw_tuning(axes, candidates))
 
 
 def _draw_tuning(axes: Axes, candidates: Sequence[CandidateResult]) -> None:
+    usable = [candidate for candidate in candidates if candidate.is_usable]
     for index, (is_compiled, name) in enumerate(COMPILE_LABELS.items()):
-        measured = [
-            candidate
-            for candidate in candidates
-            if bool(candidate.settings["runtime.compile"]) is is_compiled and candidate.rate
-        ]
-        grid_candidates, variations = (
-            [candidate for candidate in measured if len(candidate.settings) == 2],
-            [candidate for candidate in measured if len(candidate.settings) > 2],
-        )
+        group = [candidate for candidate in usable if bool(candidate.settings["runtime.compile"]) is is_compiled]
         colour = LIGHT_COLORS[f"s{index}"]
-        if grid_candidates:
-            axes.plot(
-                list(map(_micro_batch_size, grid_candidates)),
-                [candidate.rate for candidate in grid_candidates],
-                color=colour,
-                marker=MARKERS[index],
-                label=name,
-            )
-        axes.plot(
-            list(map(_micro_batch_size, variations)),
-            [candidate.rate for candidate in variations],
-            ".",
-            color=colour,
-            alpha=0.6,
-        )
-    _draw_rejected(axes, [candidate for candidate in candidates if not candidate.rate])
-    _draw_memory(
-        axes,
-        [
-            candidate
-            for candidate in candidates
-            if len(candidate.settings) == 2 and candidate.result.get("peak_memory_bytes")
-        ],
-    )
+        if grid := [candidate for candidate in group if len(candidate.settings) == 2]:
+            axes.plot(*_list_points(grid), color=colour, marker=MARKERS[index], label=name)
+        variations = [candidate for candidate in group if len(candidate.settings) > 2]
+        axes.plot(*_list_points(variations), ".", color=colour, alpha=0.6)
+    _draw_rejected(axes, [candidate for candidate in candidates if not candidate.is_usable])
+    _draw_memory(axes, [c for c in candidates if len(c.settings) == 2 and c.result.get("peak_memory_bytes")])
     sizes = sorted({_micro_batch_size(candidate) for candidate in candidates})
     axes.set_xscale("log", base=2)
     axes.set_xticks(sizes, [str(size) for size in sizes])
     axes.set(xlabel="micro-batch size (sequences)", ylabel="targets per second")
-    axes.set_ylim(0, 1.3 * max(candidate.rate for candidate in candidates))
+    axes.set_ylim(0, 1.3 * max((candidate.throughput for candidate in usable), default=0.0))
     axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
 
 
@@ -110,20 +84,18 @@ def _draw_memory(axes: Axes, measured: Sequence[CandidateResult]) -> None:
     for index, is_compiled in enumerate(COMPILE_LABELS):
         group = [candidate for candidate in measured if bool(candidate.settings["runtime.compile"]) is is_compiled]
         peaks = [candidate.result["peak_memory_bytes"] / 2**30 for candidate in group]
-        memory_axes.plot(
-            list(map(_micro_batch_size, group)),
-            peaks,
-            ":.",
-            color=LIGHT_COLORS[f"s{index}"],
-            linewidth=1.2,
-            markersize=5,
-        )
+        sizes = list(map(_micro_batch_size, group))
+        memory_axes.plot(sizes, peaks, ":.", color=LIGHT_COLORS[f"s{index}"], linewidth=1.2, markersize=5)
     memory_axes.set(ylabel="memory (GiB)", ylim=(0, 1.6 * memory_axes.dataLim.y1))  # below the legend
     axes.plot([], [], ":.", color=LIGHT_COLORS["muted"], label="memory")
 
 
 def _micro_batch_size(candidate: CandidateResult) -> int:
     return candidate.settings["training.micro_batch_size"]
+
+
+def _list_points(candidates: Sequence[CandidateResult]) -> tuple[list[int], list[float]]:
+    return list(map(_micro_batch_size, candidates)), [candidate.throughput for candidate in candidates]
 
 
 def render_throughput_figure(candidates: Mapping[str, Sequence[CandidateResult]]) -> bytes:
@@ -137,12 +109,8 @@ def render_throughput_figure(candidates: Mapping[str, Sequence[CandidateResult]]
 
 def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResult]]) -> None:
     for index, (label, series) in enumerate(candidates.items()):
-        style, sizes, throughputs = (
-            get_line_style(index),
-            list(map(_micro_batch_size, series)),
-            [candidate.rate for candidate in series],
-        )
-        (line,) = axes.plot(sizes, throughputs, color=LIGHT_COLORS[style.colour], marker=style.marker, label=label)
+        style = get_line_style(index)
+        (line,) = axes.plot(*_list_points(series), color=LIGHT_COLORS[style.colour], marker=style.marker, label=label)
         line.set_dashes(style.dashes or (1, 0))
     sizes = sorted({_micro_batch_size(candidate) for series in candidates.values() for candidate in series})
     axes.set_xscale("log", base=2)
@@ -150,7 +118,7 @@ def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResu
     axes.set(xlabel="batch size per model (sequences)", ylabel="targets per second")
     axes.legend(frameon=False, fontsize="x-small", ncols=2)
     headroom = 1.15 + 0.1 * ((len(candidates) + 1) // 2)  # for the legend
-    axes.set_ylim(0, headroom * max(candidate.rate for series in candidates.values() for candidate in series))
+    axes.set_ylim(0, headroom * max(candidate.throughput for series in candidates.values() for candidate in series))
     axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
 
 

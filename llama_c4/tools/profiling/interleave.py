@@ -13,6 +13,7 @@ import multiprocessing
 import os
 import resource
 import statistics
+import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -126,6 +127,13 @@ def run_interleaved_in_process(
         for name in list(functions) if round_index % 2 else list(functions)[::-1]:
             samples[name].append(functions[name]())
     return {name: values[warmup:] for name, values in samples.items()}
+
+
+def time_call(function: Callable[[], T], *, clock: Callable[[], float] = time.process_time) -> tuple[float, T]:
+    """Call a function, and return its duration in seconds (by default of CPU time) and its result."""
+    start = clock()
+    result = function()
+    return clock() - start, result
 
 
 def time_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, rounds: int, warmup: int) -> Result:

@@ -1,9 +1,9 @@
-"""Benchmark simulated decentralized training: N model replicas (workers) batched into one forward pass ("packed").
+"""Benchmark packed workers, which share one forward pass.
 
 The packed workers are compared with the same workers run sequentially, and with one ordinary (synchronous) model. All
 three candidates use the same global batch and initial weights. The sequential and the packed workers do the same
 computation, which their losses confirm. The synchronous model processes the whole batch as one micro-batch. See
-`timed_run` for the measurement and `time_breakdown` for the breakdown by phase.
+`timed_run` for the measurement and `stopwatch` for the breakdown by phase.
 """
 
 from __future__ import annotations
@@ -25,13 +25,12 @@ from llama_c4.runtime.atomic_io import append_json_line
 from llama_c4.tools.profiling.cli import Columns, format_ratio, format_table
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.measure import measure_runs
-from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol, build_single_model_config
+from llama_c4.tools.profiling.protocol import PHASES, MeasuredRun, TimingProtocol, build_single_model_config
 from llama_c4.tools.profiling.records import check_output_writable
 
 logger = get_logger(__name__)
 
 NUM_WORKERS = (4, 8)
-PHASES = ("forward_backward", "clip", "mix", "optimizer", "rest")
 
 
 def run_packed_benchmark(

@@ -1,10 +1,4 @@
-"""Settings for timing training runs, each in its own process (see `interleave`). Does not import torch.
-
-Shrink a benchmark on CPUs, where one update at a realistic batch size takes minutes.
-
-Tuning results, such as the fastest micro-batch size, remain valid when they are measured with fewer gradient
-accumulation steps per update.
-"""
+"""Settings for timing training runs, each in its own process (see `interleave`). Does not import torch."""
 
 from __future__ import annotations
 
@@ -17,6 +11,11 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig, SyncConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.model.family import get_family
+
+FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PHASES = ("forward_backward", "clip", "mix", "optimizer", "rest")
+"""`clip` covers the norm, finiteness check and scaling. `rest` covers data, zeroing gradients and loop overhead."""
+FLOP_BUDGET_PER_CORE = 5e11
+"""FLOPs per core allowed for an update, the warm-up or a timing window: five to ten seconds in float32."""
 
 
 @final
@@ -48,7 +47,7 @@ class MeasuredRun:
         config: The run's config.
         is_sequential: In decentralized training, run the workers one after another instead of batched.
         profile: Folder for a profiler trace and an operator table of a few extra updates.
-        use_cpu_budget: On a CPU, shrink the work to a few seconds per window; see `cpu_budget`.
+        use_cpu_budget: On a CPU, shrink the work to a few seconds per window; see `fit_to_cpu_budget`.
         max_memory_fraction: Reject the run up front if its estimated memory exceeds this fraction of the device's.
     """
 
@@ -73,10 +72,6 @@ def build_single_model_config(config: RunConfig, worker: int) -> RunConfig:
     return apply_settings(config, {"optim": optim, "runtime.seed": seed, "topology": topology})
 
 
-FLOP_BUDGET_PER_CORE = 5e11
-"""FLOPs per core allowed for an update, the warm-up or a timing window: five to ten seconds in float32."""
-
-
 @final
 @dataclass(frozen=True)
 class BenchmarkSize:
@@ -95,6 +90,9 @@ class BenchmarkSize:
 
 def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: int) -> BenchmarkSize:
     """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
+
+    On a CPU, one update at a realistic batch size takes minutes. Tuning results, such as the fastest micro-batch size,
+    remain valid with fewer gradient accumulation steps per update.
 
     The reduced batch is a power-of-two number of sequences, so that all micro-batch sizes up to that number are
     measured with the same batch. Decentralized runs (`PackedConfig`) and full-batch runs keep their batch

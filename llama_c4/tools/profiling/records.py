@@ -7,7 +7,7 @@ candidate is one combination of them.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, final
@@ -41,12 +41,22 @@ class CandidateResult:
     result: Mapping[str, Any]
 
     @property
-    def rate(self) -> float:
-        """Throughput in tokens per second, or 0 if the candidate failed or used too much memory."""
+    def is_usable(self) -> bool:
+        """True if the candidate was measured and stayed within the memory limit."""
         result = self.result
-        if result["status"] != "measured" or (result["memory_share"] or 0) > LARGEST_MEMORY_SHARE:
-            return 0.0
-        return 0.0 if result["allocation_retries"] else result["targets_per_second"]
+        if result["status"] != "measured":
+            return False
+        return (result["memory_share"] or 0) <= LARGEST_MEMORY_SHARE and not result["allocation_retries"]
+
+    @property
+    def throughput(self) -> float:
+        """Tokens per second of a measured candidate."""
+        return self.result["targets_per_second"]
+
+
+def find_fastest(candidates: Iterable[CandidateResult]) -> CandidateResult | None:
+    """Find the usable candidate with the highest throughput."""
+    return max((c for c in candidates if c.is_usable), key=lambda candidate: candidate.throughput, default=None)
 
 
 def get_machine_settings(config: RunConfig) -> dict[str, Any]:

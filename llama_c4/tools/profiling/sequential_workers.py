@@ -1,8 +1,7 @@
 """Speed baseline for simulated decentralized training: one ordinary model per worker, run sequentially.
 
-Real runs batch all workers into one forward pass ("packed" workers). Here too, the models' parameters are rows of one
-matrix, so the memory layout and the mixing (gossip averaging) function are the same. The only difference is that each
-worker runs its own forward pass, backward pass and gradient clipping.
+As with packed workers, the models' parameters are rows of one matrix, so the memory layout and the mixing function are
+the same. The only difference is that each worker runs its own forward pass, backward pass and gradient clipping.
 """
 
 from __future__ import annotations

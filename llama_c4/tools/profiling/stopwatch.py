@@ -1,14 +1,11 @@
-"""A `Logger` for the training loop that times windows (groups of consecutive updates).
+"""Time the training loop: windows (groups of consecutive updates), and the phases of an update.
 
-It synchronizes with the device only at window boundaries. Other diagnostics run outside the windows: host-device
-synchronizations are counted during the warm-up, and the profiler runs after the last window.
+`Stopwatch` synchronizes with the device only at window boundaries. Other diagnostics run outside the windows:
+host-device synchronizations are counted during the warm-up, and the profiler runs after the last window.
 
-Break down the time of an update into phases: forward and backward, clipping, mixing, optimizer and the rest.
-
-The training engines (forward, backward and optimizer step) are timed without changing their code: `accumulate` and
-`apply` are wrapped, torch's optimizer hooks mark each step, and the mixing function (gossip averaging in decentralized
-training) is patched in this process. Time is attributed to the phase that began last. On CUDA the marks are stream
-events, so they measure device time without synchronizing.
+`PhaseTimer` times the engines without changing their code: `accumulate` and `apply` are wrapped, torch's optimizer
+hooks mark each step, and the mixing function is patched in this process. Time is attributed to the phase that began
+last. On CUDA the marks are stream events, so they measure device time without synchronizing.
 """
 
 from __future__ import annotations
@@ -30,7 +27,16 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.tools.profiling.interleave import Turns
-from llama_c4.tools.profiling.protocol import BenchmarkSize, TimingProtocol
+from llama_c4.tools.profiling.protocol import (
+    CLIP,
+    FORWARD_BACKWARD,
+    MIX,
+    OPTIMIZER,
+    PHASES,
+    REST,
+    BenchmarkSize,
+    TimingProtocol,
+)
 from llama_c4.trainer.decentralized import packed
 from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.training_plan import Progress, Update
@@ -177,10 +183,6 @@ class _HostSyncs:
         torch.cuda.set_sync_debug_mode("default")
         self._catcher.__exit__(None, None, None)
         return sum("synchronizing CUDA operation" in str(warning.message) for warning in self._caught)
-
-
-FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PHASES = ("forward_backward", "clip", "mix", "optimizer", "rest")
-"""`clip` covers the norm, finiteness check and scaling. `rest` covers data, zeroing gradients and loop overhead."""
 
 
 @final

@@ -25,6 +25,7 @@ from llama_c4.tools.profiling.records import (
     CandidateResult,
     add_record,
     check_output_writable,
+    find_fastest,
     get_machine_settings,
 )
 from llama_c4.tools.profiling.tuner import format_result
@@ -73,16 +74,12 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
     except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
         is_interrupted = True
         logger.info("\ninterrupted; results so far:")
-    print(
-        format_table(
-            COLUMNS,
-            {label: _summarize_recipe(candidates) for label, candidates in results_by_config.items() if candidates},
-        )
-    )
+    summaries = {label: _summarize(candidates) for label, candidates in results_by_config.items() if candidates}
+    print(format_table(COLUMNS, summaries))
     measured = {
         label: successful
         for label, candidates in results_by_config.items()
-        if (successful := [candidate for candidate in candidates if candidate.rate])
+        if (successful := [candidate for candidate in candidates if candidate.is_usable])
     }
     if measured:
         # Imported late so that the benchmark subprocesses do not load matplotlib.
@@ -92,7 +89,7 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
     if is_interrupted:
         return EXIT_INTERRUPTED
     ended_normally = [
-        candidates[0].rate and (_is_out_of_memory(candidates[-1]) or candidates[-1].result["status"] == "time_out")
+        candidates[0].is_usable and (_is_out_of_memory(candidates[-1]) or candidates[-1].result["status"] == "time_out")
         for candidates in results_by_config.values()
     ]
     return int(not all(ended_normally))
@@ -113,9 +110,9 @@ def _check_jobs(jobs: Sequence[Job]) -> None:
 def _sweep_batch_sizes(
     job: Job, name: str, protocol: TimingProtocol, records: Path, candidates: list[CandidateResult]
 ) -> None:
-    """Measure one configuration, doubling the batch size until a measurement fails (its `rate` is 0)."""
+    """Measure one configuration, doubling the batch size until a candidate is not usable."""
     size = INITIAL_SIZE
-    while not candidates or candidates[-1].rate:
+    while not candidates or candidates[-1].is_usable:
         print(f"{name}, {size} sequences: ", end="", flush=True)
         config = replace_micro_batch_size(job.config, size)
         run = MeasuredRun(config, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
@@ -133,19 +130,18 @@ def replace_micro_batch_size(config: RunConfig, size: int) -> RunConfig:
     return apply_settings(config, {"training.micro_batch_size": size, "training.batch_tokens": batch_tokens})
 
 
-def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:
+def _summarize(candidates: Sequence[CandidateResult]) -> Result:
     """Summarize a configuration's fastest and largest batch sizes, or its failure.
 
     `most_sequences` and `most_bytes` are the size and peak memory of the largest measured batch. `is_full` is True if
     the next larger batch ran out of memory.
     """
-    measured = [candidate for candidate in candidates if candidate.rate]
-    if not measured:
+    if (best := find_fastest(candidates)) is None:
         reason = candidates[0].result.get(
             "reason", f"{INITIAL_SIZE} sequences need more than {LARGEST_MEMORY_SHARE:.0%} of the memory"
         )
         return {"status": candidates[0].result["status"].replace("measured", "memory"), "reason": reason}
-    best, largest = max(measured, key=lambda candidate: candidate.rate), measured[-1]
+    largest = [candidate for candidate in candidates if candidate.is_usable][-1]
     largest_info = {"most_sequences": largest.settings[SIZE_KEY], "most_bytes": largest.result["peak_memory_bytes"]}
     return {
         **best.result,
@@ -157,7 +153,12 @@ def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:
 
 def _is_out_of_memory(candidate: CandidateResult) -> bool:
     """Check whether a batch ran out of memory. A killed process counts: the OOM killer is the likely cause."""
-    return not candidate.rate and candidate.result["status"] in ("measured", "device_memory", "host_memory", "killed")
+    return not candidate.is_usable and candidate.result["status"] in (
+        "measured",
+        "device_memory",
+        "host_memory",
+        "killed",
+    )
 
 
 def _format_gib(num_bytes: int | None) -> str:

@@ -87,7 +87,7 @@ class CallbackLogger:
 
 
 def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
-    """Train through the warm-up and the timing windows (groups of updates that are timed as a whole).
+    """Train through the warm-up and the timing windows.
 
     Args:
         run: The run to measure.
@@ -165,10 +165,8 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
 
 def _check_memory(config: RunConfig, runtime: Runtime, max_fraction: float) -> None:
     """Raise MemoryError (OutOfMemoryError on CUDA) if the estimated memory exceeds this fraction of the device's."""
-    total_bytes, estimated_bytes = (
-        read_total_memory(runtime.device),
-        estimate_run_memory(resolve_auto(config, runtime), runtime.device.type),
-    )
+    total_bytes = read_total_memory(runtime.device)
+    estimated_bytes = estimate_run_memory(resolve_auto(config, runtime), runtime.device.type)
     if total_bytes is not None and estimated_bytes > max_fraction * total_bytes:
         error = MemoryError if runtime.device.type == "cpu" else torch.OutOfMemoryError
         raise error(

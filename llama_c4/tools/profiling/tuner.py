@@ -1,12 +1,9 @@
-"""Autotuner: find the fastest performance settings for a run and save them as the `runtime=tuned` preset.
+"""Autotuner: find the fastest machine settings for a run and save them as the `runtime=tuned` preset.
 
-The tuner never changes the settings that affect the training result (the recipe). A candidate is one combination of
-performance settings, and its `rate` is tokens per second, or 0 if it failed or used too much memory. Each candidate
-runs in its own process and trains full updates at the run's batch size. The tuner first tries every micro-batch size,
-eager and compiled. With --tune, it then varies one extra setting at a time, starting from the best candidate, and keeps
-changes that increase throughput by more than 2%. The parent process does not import torch.
-
-The `runtime=tuned` preset: save the fastest performance settings, and build the overrides that use them.
+The tuner never changes the recipe. Each candidate runs in its own process and trains full updates at the run's batch
+size. The tuner first tries every micro-batch size, eager and compiled. With --tune, it then varies one extra setting at
+a time, starting from the best candidate, and keeps changes that increase throughput by more than 2%. The parent process
+does not import torch.
 """
 
 from __future__ import annotations
@@ -46,6 +43,7 @@ from llama_c4.tools.profiling.records import (
     Settings,
     add_record,
     check_output_writable,
+    find_fastest,
     get_machine_settings,
 )
 
@@ -104,26 +102,20 @@ def tune(
             return None
         on_start(settings)
         candidate = run_candidate(_apply_settings(overrides, settings), settings, _limit_time(protocol, remaining))
-        if candidate.rate:
+        if candidate.is_usable:
             longest_seconds = max(longest_seconds, time.monotonic() - start)
         on_result(candidate)
         return candidate
 
     results = [candidate for settings in _iter_grid(overrides) if (candidate := try_candidate(settings)) is not None]
-    best = max(results, key=lambda candidate: candidate.rate, default=None)
-    if best is None or not best.rate:
-        reasons = sorted(
-            {
-                f"{candidate.result['status']}: {candidate.result.get('reason', 'too much memory')}"
-                for candidate in results
-            }
-        )
+    if (best := find_fastest(results)) is None:
+        reasons = sorted({f"{c.result['status']}: {c.result.get('reason', 'too much memory')}" for c in results})
         if not results:
             reasons = [f"--budget-minutes {budget_minutes:g} expired before the first candidate started. Increase it."]
         raise TrainingError("no candidate could be measured" + "".join(f"\n  {reason}" for reason in reasons))
     for settings in _iter_variations(best, overrides) if tune_extra_settings else ():
         candidate = try_candidate({**best.settings, **settings})
-        if candidate is not None and candidate.rate > MIN_SPEEDUP * best.rate:
+        if candidate is not None and candidate.is_usable and candidate.throughput > MIN_SPEEDUP * best.throughput:
             best = candidate
     if num_skipped:
         logger.info(
@@ -203,17 +195,16 @@ def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
 def _apply_settings(overrides: Sequence[str], settings: Settings) -> list[str]:
     """Append a candidate's settings to the user's overrides."""
     user_keys = _get_user_keys(overrides)
-    return [*overrides, *format_overrides({key: value for key, value in settings.items() if key not in user_keys})]
+    return [*overrides, *_format_overrides({key: value for key, value in settings.items() if key not in user_keys})]
 
 
 def find_baseline(results: Sequence[CandidateResult], config: RunConfig) -> CandidateResult | None:
     """Find the candidate with the run's configured settings. Returns None if it was not measured successfully."""
     size = min(config.training.micro_batch_size, config.training.batch_tokens // config.model.context_length)
-    for candidate in results:
-        compiles = config.runtime.compile
-        if candidate.rate and compiles == "auto":
+    for candidate in (candidate for candidate in results if candidate.is_usable):
+        if (compiles := config.runtime.compile) == "auto":
             compiles = candidate.result["environment"]["device"] != "cpu" and not config.runtime.deterministic
-        if candidate.rate and candidate.settings == {"training.micro_batch_size": size, "runtime.compile": compiles}:
+        if candidate.settings == {"training.micro_batch_size": size, "runtime.compile": compiles}:
             return candidate
     return None
 
@@ -243,7 +234,7 @@ def confirm_best(
         return best
     speedup = median_ratio(rerun["best"]["windows"], rerun["baseline"]["windows"])
     print(
-        f"rerun against the configured settings ({' '.join(format_overrides(baseline.settings))}): "
+        f"rerun against the configured settings ({' '.join(_format_overrides(baseline.settings))}): "
         f"{speedup:.2f}x as fast"
     )
     return best if speedup > 1 else baseline
@@ -273,7 +264,8 @@ def run_benchmark(
         add_record(records, overrides, candidate.settings, candidate.result)
 
     def on_start(settings: Settings) -> None:
-        print(f"{_format_settings(settings):50s} ", end="", flush=True)
+        text = " ".join(override.split(".", 1)[1] for override in _format_overrides(settings))
+        print(f"{text:50s} ", end="", flush=True)
 
     def on_result(candidate: CandidateResult) -> None:
         results.append(candidate)
@@ -285,11 +277,8 @@ def run_benchmark(
     deadline = time.monotonic() + 60 * budget_minutes
     overrides = [override for override in overrides if override != "runtime.compile=auto"]  # auto lets the tuner choose
     num_candidates = len(list(_iter_grid(overrides)))
-    summary = (
-        f"{format_count(num_candidates, 'candidate')}"
-        f"{' and variations of the best' if tune_extra_settings else ''}, a few "
-        f"updates each"
-    )
+    variations = " and variations of the best" if tune_extra_settings else ""
+    summary = f"{format_count(num_candidates, 'candidate')}{variations}, a few updates each"
     logger.info(f"{summary}; time limit {format_duration(60 * budget_minutes)} in total (--budget-minutes)")
     try:
         best = tune(
@@ -305,10 +294,10 @@ def run_benchmark(
             rerun_protocol = _limit_time(protocol, (deadline - time.monotonic()) / 2)
             best = confirm_best(best, baseline, overrides, rerun_protocol, write=write)
     except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
-        if not any(candidate.rate for candidate in results):
+        if (fastest := find_fastest(results)) is None:
             raise
         logger.info(f"\ninterrupted: using the fastest of the {len(results)} candidates tried so far")
-        _save_best(max(results, key=lambda candidate: candidate.rate), results, overrides, records)
+        _save_best(fastest, results, overrides, records)
         return EXIT_INTERRUPTED
     _save_best(best, results, overrides, records)
     if profile is not None:
@@ -331,8 +320,8 @@ def _save_best(
     if not get_family(compose_config(overrides).model).has_exact_costs:
         print("a custom model is assumed to need 6 FLOPs per parameter and target; attention and sparsity are ignored")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
-    path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
-    print(f"best: {' '.join(format_overrides(best.settings))}; saved as {path}; to train with it:")
+    path = save_preset(settings, throughput=best.throughput, command=shlex.join(["llama-c4", "benchmark", *overrides]))
+    print(f"best: {' '.join(_format_overrides(best.settings))}; saved as {path}; to train with it:")
     print(f"  llama-c4 train {shlex.join(build_tuned_overrides(overrides))}")
     # Imported late so that the benchmark subprocesses do not load matplotlib.
     from llama_c4.tools.profiling.figures import render_tuning_figure, write_figure
@@ -350,17 +339,13 @@ def _profile(best: CandidateResult, overrides: Sequence[str], protocol: TimingPr
     )
 
 
-def _format_settings(settings: Settings) -> str:
-    return " ".join(override.split(".", 1)[1] for override in format_overrides(settings))
-
-
 def format_result(candidate: CandidateResult) -> str:
     """Format a candidate's result, to be printed after its settings."""
     result = candidate.result
     if result["status"] != "measured":
         return f"{result['status']}: {result.get('reason', '')}"
     memory = "" if result["peak_memory_bytes"] is None else f"  {result['peak_memory_bytes'] / 2**30:.2f} GiB"
-    rejected = "" if candidate.rate else "  too much memory"
+    rejected = "" if candidate.is_usable else "  too much memory"
     compiling = f", compiling {result['compile_seconds']:.1f} s" if result["compile_seconds"] else ""
     recompilations = f", {result['recompilations']} recompilations" if result["recompilations"] else ""
     return (
@@ -369,19 +354,19 @@ def format_result(candidate: CandidateResult) -> str:
     )
 
 
-def format_overrides(settings: Settings) -> list[str]:
+def _format_overrides(settings: Settings) -> list[str]:
     """Format settings as command-line overrides."""
     return [format_override(key, value) for key, value in settings.items()]
 
 
-def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
+def save_preset(settings: Settings, *, throughput: float, command: str) -> Path:
     """Write this installation's `runtime/tuned.yaml`.
 
     A run with different hardware or a different model shape rejects the preset.
 
     Args:
         settings: All performance settings of the measured run, including user overrides and values from other presets.
-        rate: Throughput in tokens per second.
+        throughput: Tokens per second.
         command: The benchmark command, recorded in a comment.
 
     Raises:
@@ -392,19 +377,19 @@ def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
     for key, value in settings.items():
         group, name = key.split(".")
         nested_settings.setdefault(group, {})[name] = value
-    header = f"# @package _global_\n# Written by `{command}`: {rate:,.0f} targets per second.\n"
+    header = f"# @package _global_\n# Written by `{command}`: {throughput:,.0f} targets per second.\n"
     defaults = "defaults:\n  - /runtime/auto@runtime\n  - _self_\n\n"
     with suppress(OSError):  # the write below reports the error
         path.parent.mkdir(parents=True, exist_ok=True)
     try:
         write_text(path, header + defaults + yaml.safe_dump(nested_settings, sort_keys=False, width=1000))
     except TrainingError as error:
-        raise TrainingError(f"{error}\nthe fastest settings are {' '.join(format_overrides(settings))}") from error
+        raise TrainingError(f"{error}\nthe fastest settings are {' '.join(_format_overrides(settings))}") from error
     return path
 
 
 def build_tuned_overrides(overrides: Sequence[str]) -> list[str]:
-    """Build the overrides that train the same recipe (the settings that affect the result) with `runtime=tuned`.
+    """Build the overrides that train the same recipe with `runtime=tuned`.
 
     `runtime=tuned` replaces the previous runtime preset. Recipe settings from that preset, such as the precision of
     `runtime=cpu`, are therefore added as explicit overrides.

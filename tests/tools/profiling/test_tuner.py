@@ -134,7 +134,7 @@ def test_preset_contains_all_machine_settings(monkeypatch: pytest.MonkeyPatch, t
     overrides = ["model=20m", "runtime=cpu", "runtime.threads=3", "runtime.attention=math"]
     settings = {"training.micro_batch_size": 4, "runtime.compile": False}
     result = run_candidate(overrides, settings, PROTOCOL).result["machine_settings"]
-    tuner.save_preset(result | settings, rate=1.0, command="benchmark")
+    tuner.save_preset(result | settings, throughput=1.0, command="benchmark")
     saved = read_preset_overrides(tmp_path)
     tuned = compose_config(["model=20m", *saved])
     trained, expected = get_machine_settings(tuned), get_machine_settings(compose_config(overrides))
@@ -146,7 +146,7 @@ def test_preset_falls_back_to_user_config_folder(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(conf_files.os, "access", lambda *_: False)
     conf_files.group_choices.cache_clear()
-    path = tuner.save_preset({"runtime.threads": 3}, rate=1.0, command="benchmark")
+    path = tuner.save_preset({"runtime.threads": 3}, throughput=1.0, command="benchmark")
     assert path == tmp_path / ".config/llama-c4/runtime/tuned.yaml"
     assert compose_config(["runtime=tuned"]).runtime.threads == 3
     conf_files.group_choices.cache_clear()
@@ -159,7 +159,7 @@ def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch
     recipe = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", "runtime.threads=1"]
     others = {"attention": "math", "loss": "chunked", "optimizer_kernel": "foreach"}
     settings = get_machine_settings(compose_config(recipe)) | {f"runtime.{key}": value for key, value in others.items()}
-    tuner.save_preset(settings | {"training.micro_batch_size": 8}, rate=1.0, command="benchmark")
+    tuner.save_preset(settings | {"training.micro_batch_size": 8}, throughput=1.0, command="benchmark")
     tuned = trace_losses(compose_config([*SHAPE, *DATA, *TUNABLE_BUDGET, *read_preset_overrides(tmp_path)]))
     differences = tuned.compute_differences(trace_losses(compose_config(recipe)))
     assert any(differences) and all(
