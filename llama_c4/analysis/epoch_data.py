@@ -100,7 +100,7 @@ def open_epoch(
     seed = broadcast_to_workers(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
     if name == "seen":
         stream = build_stream(
-            replace(config.data, prefetch=False),  # type: ignore[type-var]  # a pydantic dataclass
+            replace(config.data, prefetch=False),
             cache,
             context_length=plan.context_length,
             seed=seed,
