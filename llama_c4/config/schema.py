@@ -497,7 +497,7 @@ class _MatrixConfig(_OptimBase):
 
 
 @frozen
-class _WithAdamWConfig:
+class WithAdamWConfig:
     """AdamW settings for the parameters that a matrix optimizer does not update."""
 
     embedding: EmbeddingAdamWConfig
@@ -505,7 +505,7 @@ class _WithAdamWConfig:
 
 
 @frozen
-class MuonConfig(_WithAdamWConfig, _MatrixConfig):
+class MuonConfig(WithAdamWConfig, _MatrixConfig):
     """Muon: orthogonalized momentum for the weight matrices, and AdamW for the other parameters."""
 
     num_matrix_states = 1
@@ -541,7 +541,7 @@ class ScheduledMomentumConfig(_MatrixConfig):
 
 
 @frozen
-class NorMuonConfig(_WithAdamWConfig, ScheduledMomentumConfig):
+class NorMuonConfig(WithAdamWConfig, ScheduledMomentumConfig):
     """NorMuon: Muon with per-row or per-column second-moment normalization, and AdamW for the other parameters."""
 
     num_matrix_states = 1
@@ -566,7 +566,7 @@ class _AnvilConfig(ScheduledMomentumConfig):
 
 
 @frozen
-class AnvilConfig(_WithAdamWConfig, _AnvilConfig):
+class AnvilConfig(WithAdamWConfig, _AnvilConfig):
     """ANVIL for the weight matrices, and AdamW for the other parameters."""
 
     name: Literal["anvil"] = recipe()

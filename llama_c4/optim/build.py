@@ -66,10 +66,9 @@ def plan_optimizers(
         else [BuiltInPlan(optim, main_groups)]
     )
     if not plans[0].groups:
-        subject = plans[0].target.subject if isinstance(plans[0], CustomPlan) else f"optim={optim.name}"
         raise ConfigError(
-            f"{subject} has no parameter left to update. Select fewer parameters in the optim.groups that have a "
-            "_target_, or make one of their classes the main optimizer."
+            f"{plans[0].subject} has no parameter left to update. Select fewer parameters in the optim.groups that "
+            "have a _target_, or make one of their classes the main optimizer."
         )
     names = sorted(name for name, config in optim.groups.items() if config.class_path is not None)
     return plans + [plan_group_optimizer(optim, [group for group in groups if group.name == name]) for name in names]
@@ -87,8 +86,13 @@ class BuiltInPlan:
             if group.options.get("role") == "matrix" and (options := group.config.init_args):
                 raise ConfigError(
                     f"{group.key}.{next(iter(options))} has no effect on {group.members[0].name}, which "
-                    f"optim={self.optim.name} does not update with Adam. Remove it, or select only other parameters."
+                    f"{self.subject} does not update with Adam. Remove it, or select only other parameters."
                 )
+
+    @property
+    def subject(self) -> str:
+        """The setting that selects the optimizer, for messages."""
+        return f"optim={self.optim.name}"
 
     def build(self, kernel: str) -> torch.optim.Optimizer:
         """Construct the optimizer."""

@@ -58,7 +58,7 @@ def build_checked_optimizer(
             continue
         for warning in run_trial(plan, kernel):
             warn_once(warning)  # a run builds its optimizer twice
-        with translate_user_errors(plan.target.subject, "the constructor"):
+        with translate_user_errors(plan.subject, "the constructor"):
             members.append(plan.build(kernel))
     return members[0] if len(members) == 1 else CombinedOptimizer(members)
 

@@ -84,7 +84,6 @@ class _Trial:
 
     def __init__(self, plan: CustomPlan, kernel: str, device: torch.device, resize: Callable[[int], int]) -> None:
         self.plan, self.kernel, self.device, self.resize = plan, kernel, device, resize
-        self._subject = plan.target.subject
 
     def find_step_error(self) -> Exception | None:
         """Train without interruption and keep the result. Return the optimizer's exception, if it raises one."""
@@ -148,7 +147,7 @@ class _Trial:
         class_path = self.plan.config.class_path
         if hasattr(self._optimizer, "update_hessian") and not self._calls_update_hessian:
             raise ConfigError(
-                f"{self._subject}: its Hessian estimate would stay zero, which makes it another algorithm, because "
+                f"{self.plan.subject}: its Hessian estimate would stay zero, which makes it another algorithm, because "
                 "training does not call update_hessian(). Call it from step() in a subclass, or choose another class."
             )
         for group, recorded in zip(self.plan.groups, self._groups, strict=True):
@@ -164,11 +163,11 @@ class _Trial:
                 raise ConfigError(_describe_unused_option(group.key, name, options[name], class_path, used))
             self._check_values(group.key, {k: v for k, v in options.items() if k in self.plan.target.parameters})
         if self._changes_lr:
-            return [f"{self._subject} adapts its own learning rate, but the schedule resets it before every update"]
+            return [f"{self.plan.subject} adapts its own learning rate, but the schedule resets it before every update"]
         is_recorded = all(isinstance(group, RecordingGroup) for group in self._optimizer.param_groups)
         if is_recorded and not any("lr" in group.read_keys for group in self._groups):
             return [
-                f"{self._subject} did not read the `lr` of its groups in a test, so the schedule may have no effect"
+                f"{self.plan.subject} did not read the `lr` of its groups in a test, so the schedule may have no effect"
             ]
         return []
 
@@ -190,12 +189,12 @@ class _Trial:
             actual = self._train_with_resumes()
         except UnsupportedState as error:
             raise ConfigError(
-                f"{self._subject}: its state cannot be checkpointed, because {error}. Return tensors, numbers and "
+                f"{self.plan.subject}: its state cannot be checkpointed, because {error}. Return tensors, numbers and "
                 "containers from state_dict(), or choose another class."
             ) from error
         except Exception as error:  # user code may raise anything
             raise ConfigError(
-                f"{self._subject}: a test of saving and resuming failed with {describe_exception(error)}. Fix its "
+                f"{self.plan.subject}: a test of saving and resuming failed with {describe_exception(error)}. Fix its "
                 "state_dict() and load_state_dict(), or choose another class."
             ) from error
         for p, expected, initial in zip(actual, self._expected, self._initial, strict=True):
@@ -203,7 +202,7 @@ class _Trial:
             tolerance = min(ROUNDING_ULPS * torch.finfo(p.dtype).eps * size, MAX_RELATIVE_DIFFERENCE * distance)
             if not torch.allclose(p, expected, rtol=0, atol=tolerance, equal_nan=True):
                 raise ConfigError(
-                    f"{self._subject}: a resumed run would differ from an uninterrupted one (by "
+                    f"{self.plan.subject}: a resumed run would differ from an uninterrupted one (by "
                     f"{float((p - expected).detach().abs().max()):.1e} in a test of {NUM_UPDATES} updates). Its "
                     "state_dict() must hold everything that step() changes, and eval() must not change its state. Fix "
                     "the class, or choose another one."
@@ -255,4 +254,4 @@ def _describe_step_error(trial: _Trial, error: Exception) -> str:
                 else f"Set {plan.key}.role=matrix."
             )
     hint = hint or "Fix the class or its arguments, or choose another class."
-    return f"{plan.target.subject}: a test step failed with {reason}. {hint}"
+    return f"{plan.subject}: a test step failed with {reason}. {hint}"

@@ -11,15 +11,13 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import list_nested_targets
 from llama_c4.config.param_groups import list_roles
 from llama_c4.config.schema import (
-    AnvilConfig,
     CustomOptimConfig,
     LlamaConfig,
-    MuonConfig,
-    NorMuonConfig,
     OptimConfig,
     ParamGroupConfig,
     Role,
     RunConfig,
+    WithAdamWConfig,
 )
 from llama_c4.config.workers import broadcast_to_workers
 
@@ -76,7 +74,7 @@ def check_embedding_ratio(config: RunConfig, overridden: Collection[str]) -> Ite
     A saved config is not checked, so that its run still opens. Built-in values pass, because `to_overrides` lists them.
     """
     optim, model, key = config.optim, config.model, "optim.embedding.lr_ratio"
-    if not isinstance(optim, MuonConfig | NorMuonConfig | AnvilConfig) or not isinstance(model, LlamaConfig):
+    if not isinstance(optim, WithAdamWConfig) or not isinstance(model, LlamaConfig):
         return
     if key not in overridden or any(group.pattern is not None for group in optim.groups.values()):
         return

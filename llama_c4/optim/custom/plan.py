@@ -78,6 +78,11 @@ class CustomPlan:
     optim: OptimConfig
     lr: float
 
+    @property
+    def subject(self) -> str:
+        """The setting that selects the class, for messages."""
+        return self.target.subject
+
     def list_options(self, group: Group) -> dict[str, Any]:
         """Return the options that `optim.groups` passes in a group's dict instead of to the constructor."""
         options = group.config.init_args
@@ -214,7 +219,10 @@ def select_matrices(groups: Sequence[Group], is_matrix: bool) -> tuple[Group, ..
 
 
 def _add_muon_flags(plan: CustomPlan) -> CustomPlan:
-    """If the constructor requires `use_muon` in every group, set it for the hidden matrices."""
+    """If the constructor requires `use_muon` in every group, set it for the hidden matrices.
+
+    No signature shows this requirement. A class has it if it fails for a group without the flag, after looking it up.
+    """
     probe = RecordingGroup(params=[torch.zeros(2, 2, requires_grad=True)])
     with suppress(Exception), preserve_rng_state(torch.device("cpu")):  # other failures are reported later
         _construct(plan.target, [probe], plan.lr)

@@ -26,7 +26,7 @@ from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.data.tokenization.tokenizer import PromptEncoder, find_id_difference, load_cached_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import build_lr_function, max_tokens_for_extension
-from llama_c4.optim.optimizer import LR_FACTOR
+from llama_c4.optim.optimizer import LR_FACTOR, list_members
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
@@ -233,12 +233,11 @@ def _list_changed_options(
     """
     if not isinstance(engine, SingleModelEngine):
         return
-    optimizers: list[torch.optim.Optimizer] = getattr(engine.optimizer, "members", [engine.optimizer])
     for key in (key for key in changes if key.startswith("optim.")):
         _, is_argument, argument = key.partition(".init_args.")
         name = argument.partition(".")[0] if is_argument else key.rpartition(".")[2]
         is_found = False
-        for optimizer in optimizers:
+        for optimizer in list_members(engine.optimizer):
             for index, group in enumerate(optimizer.param_groups):
                 yield optimizer, index, LR_FACTOR, group.get(LR_FACTOR, 1.0)
                 if name in group:
