@@ -7,13 +7,13 @@ at 0.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from llama_c4.optim.optimizer import AdamW, Moments, ParamGroup, State, UpdateRule, get_lr
+from llama_c4.optim.optimizer import ActiveGroup, AdamW, Moments, ParamGroup, State, UpdateRule, get_lr, list_gradients
 from llama_c4.runtime.distributed.ranks import Ranks
 
 
@@ -151,13 +151,11 @@ class CautiousAdam(AdamW):
     Source: record no. 360 of the NanoGPT speedrun (modded-nanogpt).
     """
 
-    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
-        for group in groups:
+    def step(self, groups: Sequence[ActiveGroup], ranks: Ranks) -> None:
+        for group, params, states in groups:
             lr, (beta1, beta2) = get_lr(group), group["betas"]
-            for x in group["params"]:
-                if (g := x.grad) is None:
-                    continue
-                m, v, t = states[x]["exp_avg"], states[x]["exp_avg_sq"], int(states[x]["step"].add_(1))
+            for x, g, state in zip(params, list_gradients(params), states, strict=True):
+                m, v, t = state["exp_avg"], state["exp_avg_sq"], int(state["step"].add_(1))
                 m.lerp_(g, 1 - beta1)
                 v.mul_(beta2).addcmul_(g, g, value=1 - beta2)
                 u = v.sqrt().add_(group["eps"])

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -36,7 +36,16 @@ from llama_c4.config.schema import (
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.elementwise import CautiousAdam
 from llama_c4.optim.lr_schedule import compute_momentum
-from llama_c4.optim.optimizer import ADAMW, AdamW, ParamGroup, RuleOptimizer, State, UpdateRule, list_gradients
+from llama_c4.optim.optimizer import (
+    ADAMW,
+    ActiveGroup,
+    AdamW,
+    ParamGroup,
+    RuleOptimizer,
+    State,
+    UpdateRule,
+    list_gradients,
+)
 from llama_c4.optim.orthogonalization import (
     ANVIL_COEFFICIENTS,
     NEWTON_SCHULZ,
@@ -160,17 +169,19 @@ class MatrixRule(UpdateRule):
     def init_state(self, p: Tensor, group: ParamGroup) -> State:
         return {"step": 0} | {key: p.new_zeros(shape) for key, shape in self.state_shapes(p).items()}
 
-    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
+    def step(self, groups: Sequence[ActiveGroup], ranks: Ranks) -> None:
         """Update the matrices. Those with the same step, and the same shape up to transposition, form one stack."""
-        group_by_matrix = {p: group for group in groups for p in group["params"] if p.grad is not None}
-        buckets: dict[Any, list[Tensor]] = defaultdict(list)
-        for p in group_by_matrix:
-            shape = transpose_if_tall(p, p).shape[-2:]
-            buckets[(shape, states[p]["step"], p.device, p.dtype) if self._is_batched else p].append(p)
-        inputs = [(list_gradients(params), [states[p] for p in params]) for params in buckets.values()]
-        for params, directions in zip(buckets.values(), self._compute_buckets(inputs, ranks), strict=True):
-            for p, direction in zip(params, directions, strict=True):
-                self._update_matrix(p, direction, states[p], group_by_matrix[p])
+        buckets: dict[Any, list[tuple[Tensor, State, ParamGroup]]] = defaultdict(list)
+        for group, params, states in groups:
+            for p, state in zip(params, states, strict=True):
+                shape = transpose_if_tall(p, p).shape[-2:]
+                buckets[(shape, state["step"], p.device, p.dtype) if self._is_batched else p].append((p, state, group))
+        inputs = [
+            (list_gradients(p for p, _, _ in bucket), [state for _, state, _ in bucket]) for bucket in buckets.values()
+        ]
+        for bucket, directions in zip(buckets.values(), self._compute_buckets(inputs, ranks), strict=True):
+            for (p, state, group), direction in zip(bucket, directions, strict=True):
+                self._update_matrix(p, direction, state, group)
 
     def _compute_buckets(self, inputs: list[tuple[list[Tensor], list[State]]], ranks: Ranks) -> Iterable[list[Tensor]]:
         """Compute the directions of each (gradients, states). A single process does so lazily, to save memory."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -25,6 +25,8 @@ ParamGroup = dict[str, Any]
 """A parameter group in the format of `torch.optim`: `params` and the hyperparameters."""
 State = dict[str, Any]
 """The optimizer state of one parameter: `step` (the number of completed updates) and the rule's tensors."""
+ActiveGroup = tuple[ParamGroup, list[Tensor], list[State]]
+"""A group, its parameters that have a gradient in this step, and their states."""
 Moments = dict[str, list[Tensor]]
 """The state tensors of several parameters, by state key."""
 
@@ -102,8 +104,8 @@ class UpdateRule:
         """Return the reason why a loaded state of the right shapes cannot result from this rule, or None."""
         return None
 
-    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
-        """Update the groups' parameters that have a gradient. State tensors must be changed in place.
+    def step(self, groups: Sequence[ActiveGroup], ranks: Ranks) -> None:
+        """Update the parameters of the groups. State tensors must be changed in place.
 
         With the group option `foreach`, `update` gets all parameters of the same device, dtype and step together, which
         launches fewer kernels but needs more temporary memory. Otherwise it gets one parameter at a time.
@@ -111,16 +113,17 @@ class UpdateRule:
         Args:
             ranks: The ranks that take this step with the same gradients, and may share its work.
         """
-        for group in groups:
-            buckets: dict[Any, list[Tensor]] = defaultdict(list)
-            for p in group["params"]:
-                if p.grad is not None:
-                    buckets[(p.device, p.dtype, states[p]["step"]) if group["foreach"] else p].append(p)
-            for params in buckets.values():
-                moments = {key: [states[p][key] for p in params] for key in self.state_keys}
-                self.update(params, list_gradients(params), moments, group, states[params[0]]["step"])
-                for p in params:
-                    states[p]["step"] += 1
+        for group, params, states in groups:
+            buckets: dict[Any, list[int]] = defaultdict(list)
+            for i, p in enumerate(params):
+                buckets[(p.device, p.dtype, states[i]["step"]) if group["foreach"] else i].append(i)
+            grads = list_gradients(params)
+            for bucket in buckets.values():
+                moments = {key: [states[i][key] for i in bucket] for key in self.state_keys}
+                step = states[bucket[0]]["step"]
+                self.update([params[i] for i in bucket], [grads[i] for i in bucket], moments, group, step)
+            for state in states:
+                state["step"] += 1
 
     def update(self, params: list[Tensor], grads: list[Tensor], moments: Moments, group: ParamGroup, step: int) -> None:
         """Apply the formula to the parameters and their moments, in place. `step` counts the completed updates."""
@@ -179,11 +182,10 @@ class AdamW(UpdateRule):
         """Create the step count as torch does. The fused kernel needs it on the parameter's device."""
         return torch.zeros((), dtype=torch.float32, device=p.device if group["fused"] else "cpu")
 
-    def step(self, groups: Sequence[ParamGroup], states: Mapping[Tensor, State], ranks: Ranks) -> None:
+    def step(self, groups: Sequence[ActiveGroup], ranks: Ranks) -> None:
         """Update the groups that a Muon-style rule leaves to AdamW."""
-        for group in groups:
-            params = [p for p in group["params"] if p.grad is not None]
-            exp_avgs, exp_avg_sqs, steps = ([states[p][key] for p in params] for key in (*self.state_keys, "step"))
+        for group, params, states in groups:
+            exp_avgs, exp_avg_sqs, steps = ([state[key] for state in states] for key in (*self.state_keys, "step"))
             adamw(
                 *(params, list_gradients(params), exp_avgs, exp_avg_sqs, [], steps),
                 **{key: group[key] for key in ("foreach", "fused", "weight_decay", "eps")},
@@ -232,15 +234,16 @@ class RuleOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: None = None, ranks: Ranks = SINGLE_PROCESS) -> None:  # type: ignore[override]
         """Apply one update to every parameter that has a gradient. For `ranks`, see `step_optimizer`."""
-        groups_by_rule = defaultdict(list)
+        groups_by_rule: dict[UpdateRule, list[ActiveGroup]] = defaultdict(list)
         for group in self.param_groups:
-            rule = self.rule.for_group(group)
-            groups_by_rule[rule].append(group)
-            for p in group["params"]:
-                if p.grad is not None and not self.state[p]:
-                    self.state[p] = rule.init_state(p, group)
+            rule, params = self.rule.for_group(group), [p for p in group["params"] if p.grad is not None]
+            states = [self.state[p] for p in params]
+            for p, state in zip(params, states, strict=True):
+                if not state:
+                    state |= rule.init_state(p, group)
+            groups_by_rule[rule].append((group, params, states))
         for rule, groups in groups_by_rule.items():
-            rule.step(groups, self.state, ranks)
+            rule.step(groups, ranks)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Validate and load a saved state.
