@@ -101,7 +101,6 @@ def _export_weights(args: Namespace) -> int:
     path = resolve_checkpoint(resolve_weights_path(args.path, rebuild=update), worker)
     with fast_torch_import():
         from llama_c4.config.compose import parse_config, to_yaml
-        from llama_c4.config.schema import MarkovConfig
         from llama_c4.config.workers import check_model_selection
         from llama_c4.model.family import get_family
         from llama_c4.run.loading.inference import read_model
@@ -130,7 +129,7 @@ def _export_weights(args: Namespace) -> int:
         run_config, position = checkpoint.header.config, str(checkpoint.position)
         config = parse_config(run_config, source=checkpoint.path)
         check_model_selection(config.topology, worker, source=checkpoint.path)
-    if tokenizer and isinstance(config.data, MarkovConfig):
+    if tokenizer and config.data.is_synthetic:
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     weights = checkpoint.select(worker)
     file_format = args.form or get_family(config.model).export_format
@@ -162,7 +161,7 @@ def _export_weights(args: Namespace) -> int:
     else:
         model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
         saved_tokenizer = _find_exported_tokenizer(config, checkpoint, include=tokenizer)
-        separator = getattr(config.data, "document_begin", None) if model.document_end is None else model.document_end
+        separator = config.data.document_token if model.document_end is None else model.document_end
         export_hugging_face(
             dict(weights),
             model,
@@ -193,10 +192,9 @@ def _export_weights(args: Namespace) -> int:
 
 def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bool | None) -> Tokenizer | None:
     """Find the tokenizer, which also provides the EOS id. Its absence is an error only if `include` is true."""
-    from llama_c4.config.schema import MarkovConfig
     from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record
 
-    if isinstance(config.data, MarkovConfig):
+    if config.data.is_synthetic:
         return None
     try:
         tokenizer = find_tokenizer(config, weights)

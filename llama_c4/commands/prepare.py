@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import to_hydra_value
-from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, is_evaluation_only
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def run(args: Namespace) -> int:
 
     with exit_on_sigterm(owns_process=True):
         exit_code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
-    if is_evaluation_only(config.data):
+    if config.data.is_evaluation_only:
         cache_override = f"data.cache_dir={to_hydra_value(config.data.cache_dir)}"
         logger.info(f"evaluate on it: {shlex.join(['llama-c4', 'evaluate', 'RUN', cache_override])}")
     elif not args.verify:

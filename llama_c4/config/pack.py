@@ -39,7 +39,7 @@ def compute_pack_key(config: RunConfig) -> str | None:
     # A worker derives a group's learning rate from its own, which therefore must not be 0.
     is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
     is_parallel = num_workers(config.topology) is not None or world_size(config.runtime) > 1
-    is_unpackable |= getattr(config.data, "padded_rows", False)
+    is_unpackable |= config.data.is_padded
     if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None
     settings = flatten_keys(dataclasses.asdict(config))

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Iterator
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, cast, dataclass_transform
 
 from pydantic import AfterValidator, ConfigDict, Field
@@ -705,6 +706,45 @@ class _DataBase:
     prepare_processes: int | None = machine(gt=0, selects="nothing")
     """Number of processes that prepare the cache. null uses all available cores."""
 
+    @property
+    def tokenizer_name(self) -> str | None:
+        """The value of `data.tokenizer`, or None if the source has no text."""
+        return None
+
+    @property
+    def is_pretokenized(self) -> bool:
+        """True if the tokens come from a tokenizer that the cache does not contain."""
+        return False
+
+    @property
+    def is_synthetic(self) -> bool:
+        """True if the tokens stand for no text, so that they have a meaning only in this source."""
+        return False
+
+    @property
+    def document_token(self) -> int | None:
+        """The id that separates the documents of a pre-tokenized source, if it has one."""
+        return None
+
+    @property
+    def is_evaluation_only(self) -> bool:
+        """True if there is validation text but no training text, as for a test set."""
+        return False
+
+    @property
+    def is_padded(self) -> bool:
+        """True if sequences contain padding."""
+        return False
+
+    @property
+    def has_separate_sequences(self) -> bool:
+        """True if training sequences share no token, because of sequence packing or padding."""
+        return False
+
+    def find_errors(self, vocab_size: int) -> Iterator[str]:
+        """Yield a message for each combination of settings that the source cannot prepare."""
+        yield from ()
+
 
 @frozen
 class _TextData(_DataBase):
@@ -739,6 +779,18 @@ class _TextData(_DataBase):
     padded_rows: bool = recipe(before=False, default=False)
     """Give each training and validation document its own sequence: its first model.context_length tokens, EOS, and
     padding that the loss ignores. Token budgets and batch sizes then include the padding."""
+
+    @property
+    def tokenizer_name(self) -> str:
+        return self.tokenizer
+
+    @property
+    def is_padded(self) -> bool:
+        return self.padded_rows
+
+    @property
+    def has_separate_sequences(self) -> bool:
+        return self.longest_document is not None or self.padded_rows
 
 
 @frozen
@@ -791,6 +843,13 @@ class C4FilesConfig(_TextData):
     validation_files: str | None = machine(min_length=1)
     """Glob of validation files. null uses the c4-validation.* files next to the training files."""
 
+    def find_errors(self, vocab_size: int) -> Iterator[str]:
+        if self.files is None:
+            yield (
+                "data.files=null: data=c4_files reads local files. Set data.files=FOLDER, where FOLDER contains "
+                "c4-train.*.json.gz and c4-validation.*.json.gz, or use a glob."
+            )
+
 
 @frozen
 class FilesConfig(_TextData):
@@ -817,6 +876,23 @@ class FilesConfig(_TextData):
     """Exclude files named as validation or test data, and metadata files such as a README, from the training split."""
     max_duplicates: float = machine(ge=0, le=1, before=0.5, selects="nothing")
     """Maximum fraction of validation tokens in documents that also occur in the training split. More is an error."""
+
+    @property
+    def is_evaluation_only(self) -> bool:
+        return self.files is None and self.validation_files is not None
+
+    def find_errors(self, vocab_size: int) -> Iterator[str]:
+        if self.files is None and self.validation_files is None:
+            yield (
+                "data.files=null: data=files reads local text files. Set data.files=FOLDER, or use a file or a glob."
+            )
+        elif self.is_evaluation_only and self.tokenizer == "train":
+            yield (
+                "data.files=null: there is no text to train a tokenizer on. Set data.files=FOLDER or, for a cache "
+                "with only evaluation text, data.tokenizer=RUN."
+            )
+        elif self.is_evaluation_only and self.longest_document is not None:
+            yield f"data.longest_document={self.longest_document} has no effect without data.files. Remove it."
 
 
 @frozen
@@ -846,6 +922,17 @@ class MarkovConfig(_DataBase):
     validation_tokens: int = recipe(gt=1)
     """Number of validation tokens to sample."""
 
+    @property
+    def is_synthetic(self) -> bool:
+        return True
+
+    def find_errors(self, vocab_size: int) -> Iterator[str]:
+        if self.successors >= vocab_size:
+            yield (
+                f"data.successors={self.successors}: must be less than model.vocab_size={vocab_size}. "
+                f"Set data.successors to at most {vocab_size - 1}."
+            )
+
 
 @frozen
 class TokenFilesConfig(_DataBase):
@@ -869,6 +956,31 @@ class TokenFilesConfig(_DataBase):
     """Number of training tokens to prepare, rounded up to whole sequences. null prepares what the budget needs."""
     validation_tokens: int | None = machine(gt=0)
     """Number of validation targets to prepare, taken from the start of the files. null prepares all."""
+
+    @property
+    def is_pretokenized(self) -> bool:
+        return True
+
+    @property
+    def document_token(self) -> int | None:
+        return self.document_begin
+
+    @property
+    def has_separate_sequences(self) -> bool:
+        return self.longest_document is not None
+
+    def find_errors(self, vocab_size: int) -> Iterator[str]:
+        if self.document_begin is None and self.longest_document is not None:
+            yield (
+                f"data.longest_document={self.longest_document}: sequence packing needs document boundaries, but "
+                "data.document_begin=null. Set data.document_begin (50256 for GPT-2) or data.longest_document=null."
+            )
+        if self.document_begin is not None and self.document_begin >= vocab_size:
+            yield (
+                f"data.document_begin={self.document_begin}: expected a token id below "
+                f"model.vocab_size={vocab_size}. Set the vocabulary size of the files (50257 or more for "
+                "GPT-2), or select data=tokens."
+            )
 
 
 @frozen

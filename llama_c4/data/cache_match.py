@@ -1,63 +1,32 @@
-"""Check that a token cache matches a config: corpus, tokenizer, vocabulary and token count.
-
-The cache's manifest is described in `cache.py`.
-"""
+"""Check that a token cache suits a run: its source, tokenizer, vocabulary and token count."""
 
 from __future__ import annotations
 
-import hashlib
-import json
 import math
-import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from fractions import Fraction
-from pathlib import Path
 from typing import Any
 
-from llama_c4.config.composition.cache_defaults import SOURCE_PATHS_FILE
-from llama_c4.config.dotted_keys import flatten_keys
-from llama_c4.config.errors import CacheMismatchError, DataError
+from llama_c4.config.errors import DataError
 from llama_c4.config.schema import (
-    C4Config,
-    C4FilesConfig,
     DataConfig,
     EvaluationConfig,
-    FilesConfig,
-    HubConfig,
-    MarkovConfig,
     ModelConfig,
-    TextConfig,
-    TokenFilesConfig,
 )
-from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, TokenSplit, is_legacy, read_provenance
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_differences import read_original_location, reject_differences
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
-from llama_c4.data.sources.build import (
-    OPTIONAL_SETTINGS,
-    build_markov_settings,
-    build_row_settings,
-    build_source,
-    build_text_settings,
-    build_token_file_settings,
-    resolve_tokenizer_origin,
-)
-from llama_c4.data.sources.c4_files import C4Files
-from llama_c4.data.sources.documents import SourceFile
-from llama_c4.data.sources.hub_streaming import download_tokenizer
-from llama_c4.data.sources.text_files import translate_read_errors
+from llama_c4.data.sources.source import build_source
 from llama_c4.data.tokenization.tokenizer import (
     Tokenizer,
-    compute_file_fingerprint,
     find_id_difference,
     load_cached_tokenizer,
-    read_tokenizer,
 )
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
 _COMPARED_TOKENS = 1 << 15
-_SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 
 
 def check_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> None:
@@ -141,68 +110,7 @@ def check_same_ids(cache: TokenCache, tokenizer: Tokenizer, *, vocab_size: int, 
 
 def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> list[str]:
     """List the differences between a cache and a data config, one per line; see `check_cache`."""
-    if isinstance(data, MarkovConfig):
-        return compare_settings(cache.manifest, build_markov_settings(data, vocab_size=vocab_size))
-    row_settings = build_row_settings(data)
-    if isinstance(data, TokenFilesConfig):
-        return compare_settings(cache.manifest, build_token_file_settings(data, vocab_size=vocab_size) | row_settings)
-    is_local_c4 = isinstance(data, C4FilesConfig)
-    source = C4Files(train=[], validation=[]) if is_local_c4 else build_source(data, temporary_dir=Path())
-    differences = compare_settings(
-        cache.manifest,
-        build_text_settings(data, source, vocab_size=remove_padding(vocab_size, cache, data)) | row_settings,
-    )
-    differences += compare_padding(cache, data) + compare_tokenizer(cache.manifest, data, fetch=False)
-    return differences + (_compare_moved_files(cache, data) if isinstance(data, C4FilesConfig | FilesConfig) else [])
-
-
-def compare_padding(cache: TokenCache, data: TextConfig) -> list[str]:
-    """List the difference between a cache and `data.padded_rows`, if any."""
-    return compare_settings({"padded_rows": "padded_rows" in cache.manifest}, {"padded_rows": data.padded_rows})
-
-
-def remove_padding(vocab_size: int, cache: TokenCache, data: TextConfig) -> int:
-    """Return the vocabulary size that a model requires of a cache.
-
-    The embedding may have more rows than a given tokenizer has entries. A trained tokenizer has the model's size.
-    """
-    return vocab_size if data.tokenizer == "train" else min(vocab_size, cache.vocab_size)
-
-
-def _compare_moved_files(cache: TokenCache, data: C4FilesConfig | FilesConfig) -> list[str]:
-    """Compare a cache's source files with `data.files` by name and size, if the cache was prepared from another path.
-
-    Files at the original path are not compared: they may have grown since preparation, and runs must still be able to
-    resume.
-    """
-    if _is_original_location(cache, "files", data.files):
-        return []
-    with suppress(DataError):  # no files at that location
-        source = build_source(data, temporary_dir=Path(), legacy=is_legacy(cache.path))
-        return compare_files(cache, source.files, hashed=False)
-    return []
-
-
-def _read_original_location(cache: TokenCache, name: str) -> str | None:
-    """Read the path that a cache was prepared from, where `name` is `files` or `tokenizer`; None if not recorded."""
-    try:
-        return json.loads((cache.path / SOURCE_PATHS_FILE).read_bytes())[name]
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-
-
-def _is_original_location(cache: TokenCache, name: str, location: str | None) -> bool:
-    """Check whether a cache was prepared from `location`. Returns True if either path is unknown."""
-    original = _read_original_location(cache, name)
-    return (
-        original is None
-        or location is None
-        or Path(original).expanduser().resolve() == Path(location).expanduser().resolve()
-    )
-
-
-MAX_COMPARED_FILES = 1000
-"""A run compares its source files with the cache only up to this many files. More would slow down every startup."""
+    return build_source(data).differences(cache, vocab_size=vocab_size)
 
 
 def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
@@ -211,153 +119,9 @@ def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
     Returns:
         One message for each source that was edited at its original location or is missing from a new location.
     """
-    problems, num_files = list[str](), sum(len(split["files"]) for split in cache.manifest["splits"].values())
-    if isinstance(data, C4FilesConfig | FilesConfig) and data.files is not None and num_files <= MAX_COMPARED_FILES:
-        try:
-            source = build_source(data, temporary_dir=Path(), legacy=is_legacy(cache.path))
-            differences = compare_files(cache, source.files, hashed=False)
-            problems += [f"data.files={data.files}: {difference}" for difference in differences]
-        except DataError as error:
-            problems += [] if _is_original_location(cache, "files", data.files) else [str(error)]
-    if isinstance(data, HubConfig) and (folder := Path(data.dataset).expanduser()).is_dir():
-        splits = read_provenance(cache.path).get("dataset_files", {})
-        sizes = {
-            folder / file["name"]: file.get("bytes") for files in splits.values() for file in files[:MAX_COMPARED_FILES]
-        }
-        if changed := [path for path, size in sizes.items() if not path.is_file() or path.stat().st_size != size]:
-            problems.append(f"data.dataset={data.dataset}: {changed[0]} changed after the cache was prepared")
-    try:
-        if isinstance(data, TextConfig):
-            check_tokenizer_file(cache, data)
-    except DataError as error:
-        problems.append(str(error))
-    origin_note = f" (prepared from {original})" if (original := _read_original_location(cache, "files")) else ""
+    problems = build_source(data).find_changes(cache)
+    origin_note = f" (prepared from {original})" if (original := read_original_location(cache, "files")) else ""
     return [f"{problem.rstrip('.')}. Training uses {cache.path} unchanged{origin_note}." for problem in problems]
-
-
-def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
-    """Raise DataError if the configured tokenizer file is missing.
-
-    The file may be missing if the cache was prepared from that same path, because the cache has a copy.
-    """
-    is_new_path = resolve_tokenizer_origin(data)[0] == "file" and not _is_original_location(
-        cache, "tokenizer", data.tokenizer
-    )
-    if is_new_path and compute_file_fingerprint(data.tokenizer) is None:
-        read_tokenizer(Path(data.tokenizer).expanduser(), eos_token=data.eos_token)
-
-
-def reject_differences(cache: TokenCache, differences: list[str], *, hint: str = "") -> None:
-    """Raise CacheMismatchError if there are differences. In the message, `hint` precedes the default advice."""
-    if differences:
-        raise CacheMismatchError(
-            f"data.cache_dir={cache.path}: the cache was prepared with different settings:\n  "
-            + "\n  ".join(differences)
-            + f"\n{hint}To use these settings, choose another data.cache_dir, or delete that cache and prepare again."
-        )
-
-
-def compare_settings(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -> list[str]:
-    """List the settings that differ from a manifest, such as `shuffle.seed: 42 in the cache, 7 requested`."""
-    omitted_defaults = flatten_keys({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
-    cached = omitted_defaults | flatten_keys(manifest)
-    return [
-        _SHA256.sub(r"\1", f"{key}: {cached.get(key)} in the cache, {value} requested")
-        for key, value in (omitted_defaults | flatten_keys(settings)).items()
-        if cached.get(key) != value
-    ]
-
-
-def compare_tokenizer(manifest: Mapping[str, Any], data: TextConfig, *, fetch: bool) -> list[str]:
-    """List the differences between the cached and configured tokenizers, comparing their fingerprints (SHA-256).
-
-    Args:
-        manifest: The cache's manifest.
-        data: The data config.
-        fetch: Allow downloading a Hub tokenizer for the comparison.
-    """
-    cached = manifest["tokenizer"]
-    if cached is None:
-        return ["tokenizer: none in the cache, which has a synthetic source"]
-    differences = compare_settings({"tokenizer": cached}, {"tokenizer": {"eos_token": data.eos_token}})
-    origin, revision = resolve_tokenizer_origin(data)
-    if origin == "train":
-        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"origin": "train"}})
-    if origin == "file":
-        fingerprint = compute_file_fingerprint(data.tokenizer, expected=cached["fingerprint"])
-    elif origin == cached["origin"] and revision in (None, cached["revision"]):
-        fingerprint = cached["fingerprint"]
-    elif fetch:
-        fingerprint = hashlib.sha256(download_tokenizer(origin, revision)[0]).hexdigest()
-    else:
-        requested = {"origin": origin, "revision": revision}
-        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": requested})
-    if fingerprint is None:
-        return differences
-    return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"fingerprint": fingerprint}})
-
-
-def compare_files(
-    cache: TokenCache, list_files: Callable[[str], list[SourceFile] | None], *, hashed: bool = True
-) -> list[str]:
-    """List the differences in name, size and content between a cache's source files and the current files.
-
-    If the cache covers only a prefix of its corpus, new files after that prefix are ignored. If the cache covers the
-    entire corpus, any new file counts as a difference, because it would have changed the shuffle.
-
-    Args:
-        cache: The token cache.
-        list_files: Returns the current files of a split, or None if the source has no local files.
-        hashed: Also compare contents. A file is hashed only if it was modified after preparation and preparation read
-            it to its end.
-    """
-    # Keyed by message, so that a file shared by both splits is reported once.
-    differences, tokenizer_file = dict[str, str](), cache.path / CACHE_TOKENIZER_FILE
-    prepared_ns = tokenizer_file.stat().st_mtime_ns if tokenizer_file.exists() else 0  # written before any shard
-    for split in ("train", "validation"):
-        files = list_files(split)
-        if files is None:
-            continue
-        record = cache.manifest["splits"][split]
-        if not record["files"]:
-            record = {**record, "files": read_provenance(cache.path).get("dataset_files", {}).get(split, [])}
-        cached = [(file["name"], file["bytes"]) for file in record["files"]]
-        files = files if record["complete"] else files[: len(cached)]
-        current = [(file.name, file.num_bytes) for file in files]
-        if cached != current:
-            removed, added = (
-                [file for file in a if file not in b] for a, b in ((cached, set(current)), (current, set(cached)))
-            )
-            differences.setdefault(f"{_format_files(removed)} in the cache, {_format_files(added)} found now", split)
-            continue
-        hashes = [file["sha256"] if hashed else None for file in record["files"]]
-        entries = zip(current, files, hashes, strict=True)
-        edited = [
-            file
-            for file, source_file, sha256 in entries
-            if sha256 and _is_edited(source_file.path, sha256, prepared_ns)
-        ]
-        if edited:
-            differences.setdefault(f"{_format_files(edited)} changed after the cache was prepared", split)
-    return [f"{split} files: {difference}" for difference, split in differences.items()]
-
-
-def _is_edited(path: Path | None, sha256: str, since_ns: int) -> bool:
-    """Check whether a file was modified after `since_ns` and has different content."""
-    if path is None or max((stat := path.stat()).st_mtime_ns, stat.st_ctime_ns) < since_ns:
-        return False
-    with translate_read_errors(path), path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest() != sha256
-
-
-def _format_files(files: list[tuple[str, int]]) -> str:
-    labels = [f"{name} ({size} bytes)" for name, size in files]
-    return ", ".join(labels if len(labels) <= 4 else [*labels[:2], "…", labels[-1]]) or "none"
-
-
-def has_enough_tokens(split: TokenSplit, min_tokens: int | None) -> bool:
-    """Check whether a split has `min_tokens` tokens or its source is exhausted. None requires the entire source."""
-    return split.complete or (min_tokens is not None and split.num_tokens >= min_tokens)
 
 
 def find_capacity_error(
@@ -414,14 +178,15 @@ def find_capacity_error(
     alternative = f", or {reduce_hint}" if suggested_sequences else ""
     if not usable_sequences and cache.train.num_sequences(context_length) >= needed_sequences:
         alternative = ", or choose loader=v1, which does not need a full shard group"
-    if isinstance(data, MarkovConfig):
+    source = build_source(data)
+    if not source.is_extendable:
         overrides = {"data.train_tokens": required_tokens, "data.cache_dir": f"{cache.path}-{required_tokens}"}
         return f"{problem}. Prepare a larger cache: `{command(overrides)}`{alternative}"
     if cache.train.complete:
         passes_hint = f"set data.passes={-(-needed_sequences // sequences_per_pass)} to repeat the corpus, or "
         repeat_hint = passes_hint if sequences_per_pass and data.fixed_tokens is None else ""
         return f"{problem}, and the corpus is exhausted. Data is not repeated by default: {repeat_hint}{reduce_hint}"
-    is_sized_by_budget = isinstance(data, C4Config | HubConfig | TokenFilesConfig) and data.train_tokens is None
+    is_sized_by_budget = source.is_sized_by_budget and data.train_tokens is None
     prepare_command = command({} if is_sized_by_budget else {"data.train_tokens": required_tokens})
     return f"{problem}. Prepare more tokens: `{prepare_command}`{alternative}"
 

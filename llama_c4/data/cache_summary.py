@@ -1,37 +1,31 @@
-"""Report what each split of a cache contains and what was dropped, and warn if the split looks wrong.
-
-Count validation documents that also occur, token for token, in the training split.
-"""
+"""Report what each split of a cache contains and what was dropped, and warn if the split looks wrong."""
 
 from __future__ import annotations
 
-import hashlib
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-
-import numpy as np
+from collections import defaultdict
+from collections.abc import Sequence
 
 from llama_c4.config.formatting import format_count
-from llama_c4.config.schema import DataConfig, FilesConfig, MarkovConfig
-from llama_c4.data.cache import UINT16, TokenCache, TokenDtype, is_legacy, read_provenance
+from llama_c4.data.cache import TokenCache, is_legacy, read_provenance
+from llama_c4.data.preparation.overlap import Overlap, measure_overlap
 from llama_c4.data.sources.dataset_folder import AMBIGUOUS_NAME, infer_split
 from llama_c4.data.sources.json_rows import describe_skipped_rows
-from llama_c4.data.sources.text_files import has_row_suffix, strip_compression_suffix
-from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.data.sources.text_files import strip_compression_suffix
 
 _MAX_LISTED_FILES = 6
-_COMMON_SEPARATOR = "<|endoftext|>"
-_SEARCHED_TOKENS = 1 << 16
 _OVERLAP_WARNING_THRESHOLD = 0.01
-_DEFAULT_HOLDOUT_EVERY = 20
 
 
-def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]]:
-    """Return the report lines and the warnings that `prepare` prints."""
-    if isinstance(data, MarkovConfig):
-        return [], []
+def summarize(
+    cache: TokenCache, *, holdout: str | None = None, skipped_hint: str | None = None
+) -> tuple[list[str], list[str]]:
+    """Return the report lines and the warnings about a cache.
+
+    Args:
+        cache: The token cache.
+        holdout: A line that describes how validation documents were held out from the training files.
+        skipped_hint: A line to follow the list of skipped files, if there are any.
+    """
     provenance, lines, warnings = read_provenance(cache.path), list[str](), list_split_warnings(cache)
     if not cache.train.num_tokens:
         files = _format_files([file["name"] for file in cache.manifest["splits"]["validation"]["files"]])
@@ -51,18 +45,14 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         )
         line += f" from {_format_files([file['name'] for file in files])}" if files else ""
         lines.append(f"{split.name}: {line}" + ("" if split.complete else "; stopped at the requested token count"))
-    if isinstance(data, FilesConfig) and _shares_files(cache, data):
-        first_file = cache.manifest["splits"]["validation"]["files"][0]["name"]
-        held_out = f"the first of every {data.holdout_every} documents, starting in {first_file}"
-        if data.holdout_fraction is not None:
-            held_out = f"the last {100 * data.holdout_fraction:g}% of each document"
-        lines.append(f"both splits are drawn from the same files: validation gets {held_out}")
+    if holdout is not None:
+        lines.append(holdout)
     skipped = defaultdict(list)
     for name, reason in provenance.get("skipped_files", {}).items():
         skipped[reason].append(name)
     lines += [f"skipped, {reason}: {_format_files(names)}" for reason, names in skipped.items()]
-    if skipped and isinstance(data, FilesConfig):
-        lines.append("to train on the skipped files, select them with a glob and set data.split_by_name=false")
+    if skipped and skipped_hint is not None:
+        lines.append(skipped_hint)
     if AMBIGUOUS_NAME in skipped:
         warnings.append(
             f"{_format_files(skipped[AMBIGUOUS_NAME])} may be held-out data and were not used. "
@@ -92,8 +82,6 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         warnings.append(
             f"{_format_files(compressed_copies)} were also read in uncompressed form. Select one copy with a glob."
         )
-    if isinstance(data, FilesConfig):
-        warnings.extend(_find_ineffective_settings(cache, data))
     return lines, warnings
 
 
@@ -110,107 +98,6 @@ def list_split_warnings(cache: TokenCache) -> list[str]:
     return [message]
 
 
-def _shares_files(cache: TokenCache, data: FilesConfig) -> bool:
-    """Check whether the training and validation splits were drawn from the same files."""
-    train_files, validation_files = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
-    return data.validation_files is None and all(
-        train_files[0][key] == validation_files[0][key] for key in ("name", "bytes")
-    )
-
-
-def _find_ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
-    """Yield a warning for each holdout or separator setting that did not have its intended effect."""
-    train_files = cache.manifest["splits"]["train"]["files"]
-    is_interleaved = _shares_files(cache, data) and data.holdout_fraction is None
-    if not is_interleaved and data.holdout_every != _DEFAULT_HOLDOUT_EVERY:
-        yield f"data.holdout_every={data.holdout_every} has no effect with validation files or data.holdout_fraction."
-    num_documents = cache.train.num_documents + (cache.validation.num_documents if is_interleaved else 0)
-    is_unsplit = cache.train.complete and cache.validation.complete and num_documents <= len(train_files)
-    if data.separator is not None and (is_unsplit or all(has_row_suffix(file["name"]) for file in train_files)):
-        yield (
-            f"data.separator='{data.separator}' did not split any training file. It must match a whole line of a "
-            "plain text file. For one document per line, use 'data.separator=\\n'."
-        )
-    if data.separator is None and not any(has_row_suffix(file["name"]) for file in train_files):
-        tokenizer = load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
-        if _COMMON_SEPARATOR in tokenizer.decode(cache.train.read(0, min(cache.train.num_tokens, _SEARCHED_TOKENS))):
-            yield (
-                f"{_COMMON_SEPARATOR} occurs in the files and was encoded as ordinary text. To split documents there, "
-                f"prepare a new cache with 'data.separator={_COMMON_SEPARATOR}'."
-            )
-
-
 def _format_files(names: Sequence[str]) -> str:
     listed = names if len(names) <= _MAX_LISTED_FILES else [*names[: _MAX_LISTED_FILES - 1], "…", names[-1]]
     return f"{format_count(len(names), 'file')} ({', '.join(listed)})"
-
-
-_CHUNK_BYTES = 1 << 18
-
-
-@dataclass(frozen=True)
-class Overlap:
-    """The overlap between the training and validation splits. Empty documents are not counted.
-
-    Attributes:
-        train: Number of training documents.
-        validation: Number of validation documents.
-        duplicates: Number of validation documents that are also training documents.
-        share: Fraction of the validation tokens that are in these duplicates. Counting tokens rather than documents
-            keeps short repeated headings from dominating.
-    """
-
-    train: int
-    validation: int
-    duplicates: int
-    share: float
-
-    def describe(self) -> str:
-        """Format the counts for a message."""
-        return (
-            f"{self.duplicates:,} of {self.validation:,} validation documents also occur in the training split "
-            f"({self.share:.1%} of the validation tokens)"
-        )
-
-
-def measure_overlap(
-    train: Iterable[Path], validation: Iterable[Path], separator: int | None, dtype: TokenDtype = UINT16
-) -> Overlap:
-    """Compare the shards of two splits in one pass; memory grows only with the number of validation documents.
-
-    Args:
-        train: The token files of the training split.
-        validation: The token files of the validation split.
-        separator: Id of the token between documents; None treats each split as one document.
-        dtype: The type of the tokens in the files.
-    """
-    unmatched_documents = Counter(_hash_documents(validation, separator, dtype))
-    num_validation, num_tokens = (
-        unmatched_documents.total(),
-        sum(length * count for (length, _), count in unmatched_documents.items()),
-    )
-    num_train = duplicate_tokens = 0
-    for length, digest in _hash_documents(train, separator, dtype):
-        num_train += 1
-        duplicate_tokens += length * unmatched_documents.pop((length, digest), 0)
-    return Overlap(
-        num_train, num_validation, num_validation - unmatched_documents.total(), duplicate_tokens / max(num_tokens, 1)
-    )
-
-
-def _hash_documents(shards: Iterable[Path], separator: int | None, dtype: TokenDtype) -> Iterator[tuple[int, bytes]]:
-    """Yield the token count and hash of each non-empty document."""
-    length, digest = 0, hashlib.sha256()
-    for shard in shards:
-        with shard.open("rb") as file:
-            while chunk := file.read(_CHUNK_BYTES):
-                tokens, start = np.frombuffer(chunk, dtype.newbyteorder("<")), 0
-                for end in [] if separator is None else np.flatnonzero(tokens == separator).tolist():
-                    digest.update(tokens[start:end].data)
-                    if length + end > start:
-                        yield length + end - start, digest.digest()
-                    length, digest, start = 0, hashlib.sha256(), end + 1
-                digest.update(tokens[start:].data)
-                length += len(tokens) - start
-    if length:
-        yield length, digest.digest()

@@ -8,15 +8,15 @@ from functools import partial
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.config.schema import RunConfig, TokenFilesConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.world import read_rank_info
 from llama_c4.data.cache import TokenCache, describe_cache, get_partial_path
 from llama_c4.data.cache_match import find_capacity_error
-from llama_c4.data.cache_summary import summarize
-from llama_c4.data.fixed_set_files import FixedSetSpec, check_segments, make_fixed_set
+from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.data.loading.shuffle_order import count_required_tokens
 from llama_c4.data.preparation.partial_cache import CacheBusyError
 from llama_c4.data.preparation.prepare import prepare as prepare_cache
+from llama_c4.data.sources.source import build_source
 from llama_c4.log import get_logger
 from llama_c4.model.family import get_family
 from llama_c4.run.data_checks import format_prepare_command
@@ -46,8 +46,8 @@ def run_preparation(
     fixed_tokens = config.data.fixed_tokens
     if fixed_set is not None and fixed_tokens is None:
         raise ConfigError("--fixed-set: there is no fixed set, because data.fixed_tokens=null. Set data.fixed_tokens.")
-    if isinstance(config.data, TokenFilesConfig) and config.data.files is not None:
-        check_segments(Path(config.data.files).expanduser(), config.model)
+    source = build_source(config.data)
+    source.check_model(config.model)
     context_length = config.model.context_length
     # Compute only the token budget, which `total_sequences` counts in sequences. Errors that matter only for training
     # should not prevent preparing the data.
@@ -68,7 +68,7 @@ def run_preparation(
     )
     cache = _prepare_in_turn(prepare_once, Path(config.data.cache_dir))
     logger.info(describe_cache(cache))
-    lines, warnings = summarize(cache, config.data)
+    lines, warnings = source.summarize(cache)
     for line in lines:
         logger.info(line)
     for warning in warnings:

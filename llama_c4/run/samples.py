@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from llama_c4.config.schema import RunConfig, TextConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.data.cache import TokenSplit
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.model.language_model import LanguageModel
@@ -40,7 +40,7 @@ def write_samples(
     data, num_samples = config.data, config.evaluation.samples
     if (
         not num_samples
-        or not isinstance(data, TextConfig)
+        or data.tokenizer_name is None
         or not select_validated_models(config.topology, config.evaluation).mean_model
     ):
         return

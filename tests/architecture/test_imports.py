@@ -19,7 +19,12 @@ ADAPTERS = {
     "wandb": {"storage/metrics/wandb/process.py"},
     "tensorboard": {"storage/metrics/tensorboard_sink.py"},
     "wandb_workspaces": {"storage/metrics/wandb/workspace.py"},
-    "datasets": {"data/sources/dataset_folder.py", "data/sources/hub_streaming.py", "data/sources/hub_corpus.py"},
+    "datasets": {
+        "data/sources/dataset_folder.py",
+        "data/sources/hub_streaming.py",
+        "data/sources/hub.py",
+        "data/sources/c4.py",
+    },
     "tokenizers": {
         "data/tokenization/tokenizer.py",
         "data/tokenization/document_encoder.py",
@@ -36,6 +41,7 @@ TORCH_FREE = [
     "llama_c4.data.cache",
     "llama_c4.data.loading.shuffle_order",
     "llama_c4.data.preparation.prepare",
+    *(f"llama_c4.data.sources.{path.stem}" for path in PACKAGE.glob("data/sources/[!_]*.py")),
     "llama_c4.run.estimate",
     "llama_c4.run.hydra.job",
     "llama_c4.launch.sweeps.in_process",

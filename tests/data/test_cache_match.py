@@ -13,8 +13,9 @@ import pytest
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig, MarkovConfig, SampleConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import check_cache, compare_tokenizer, find_capacity_error
+from llama_c4.data.cache_match import check_cache, find_capacity_error
 from llama_c4.data.loading.loader import build_stream
+from llama_c4.data.preparation.cache_tokenizer import compare_tokenizer
 from llama_c4.data.preparation.prepare import prepare
 from tests.data.preparation.test_prepare import markov
 from tests.data.small_corpus import EOS, VOCAB_SIZE, run, write_corpus
@@ -92,7 +93,7 @@ def test_hub_tokenizer_is_compared_by_commit_or_fingerprint(
     assert compare_tokenizer({"tokenizer": record}, other, fetch=False) == [
         f"tokenizer.revision: {commit} in the cache, {'6' * 40} requested"
     ]
-    monkeypatch.setattr("llama_c4.data.cache_match.download_tokenizer", lambda *_: (b"{}", "6" * 40))
+    monkeypatch.setattr("llama_c4.data.preparation.cache_tokenizer.download_tokenizer", lambda *_: (b"{}", "6" * 40))
     [difference] = compare_tokenizer({"tokenizer": record}, other, fetch=True)
     assert re.match(r"tokenizer\.fingerprint: f{12} .*cache.* 44136fa355b3 ", difference)
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from operator import attrgetter
 from typing import Any
 
-from llama_c4.config.schema import CustomScheduleConfig, DataConfig, FilesConfig, RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 
 EXCLUSIVE_KEYS = {
     "the budget": ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates"),
@@ -45,11 +45,6 @@ def is_on_hub(tokenizer: str) -> bool:
 def is_local_tokenizer(tokenizer: str) -> bool:
     """Check whether `data.tokenizer` is a path: it ends in `.json` or `/`, or starts with `/`, `./`, `../` or `~`."""
     return tokenizer.endswith((".json", "/")) or tokenizer.startswith(("/", "./", "../", "~"))
-
-
-def is_evaluation_only(data: DataConfig) -> bool:
-    """Check whether a data config has validation text but no training text, as for a test set."""
-    return isinstance(data, FilesConfig) and data.files is None and data.validation_files is not None
 
 
 def check_exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:

@@ -23,24 +23,20 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import (
     DYNAMICS_NEEDS,
-    C4FilesConfig,
     ConstantConfig,
     CustomModelConfig,
     CustomOptimConfig,
     CustomScheduleConfig,
     DynamicsConfig,
-    FilesConfig,
-    MarkovConfig,
     RunConfig,
     ScheduledMomentumConfig,
     SpeedrunConfig,
     TextConfig,
-    TokenFilesConfig,
     TrainerConfig,
     WsdConfig,
 )
 from llama_c4.config.validation.custom_rules import check_custom_parts, list_single_model_parts
-from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_evaluation_only, is_on_hub
+from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
 from llama_c4.config.validation.group_rules import check_embedding_ratio, check_param_groups
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
@@ -419,32 +415,18 @@ def check_loader(config: RunConfig) -> Iterator[str]:
 
 def check_data_source(config: RunConfig) -> Iterator[str]:
     data = config.data
-    if isinstance(data, MarkovConfig):
-        if data.successors >= config.model.vocab_size:
-            yield (
-                f"data.successors={data.successors}: must be less than model.vocab_size={config.model.vocab_size}. "
-                f"Set data.successors to at most {config.model.vocab_size - 1}."
-            )
-        return
-    if isinstance(data, TokenFilesConfig):
-        if data.document_begin is None and data.longest_document is not None:
-            yield (
-                f"data.longest_document={data.longest_document}: sequence packing needs document boundaries, but "
-                "data.document_begin=null. Set data.document_begin (50256 for GPT-2) or data.longest_document=null."
-            )
-        if data.document_begin is not None and data.document_begin >= config.model.vocab_size:
-            yield (
-                f"data.document_begin={data.document_begin}: expected a token id below "
-                f"model.vocab_size={config.model.vocab_size}. Set the vocabulary size of the files (50257 or more for "
-                "GPT-2), or select data=tokens."
-            )
-        if config.model.document_begin not in (None, data.document_begin):
-            yield (
-                f"model.document_begin={config.model.document_begin} differs from "
-                f"data.document_begin={data.document_begin}. Set both to the token that precedes each document in the "
-                "files (50256 for GPT-2)."
-            )
-        return
+    if isinstance(data, TextConfig):
+        yield from _check_tokenizer_revision(data)
+    yield from data.find_errors(config.model.vocab_size)
+    if data.is_pretokenized and config.model.document_begin not in (None, data.document_token):
+        yield (
+            f"model.document_begin={config.model.document_begin} differs from "
+            f"data.document_begin={data.document_token}. Set both to the token that precedes each document in the "
+            "files (50256 for GPT-2)."
+        )
+
+
+def _check_tokenizer_revision(data: TextConfig) -> Iterator[str]:
     revision, has_revisions = data.tokenizer_revision, is_on_hub(data.tokenizer)
     if revision is not None and not has_revisions:
         yield (
@@ -458,20 +440,6 @@ def check_data_source(config: RunConfig) -> Iterator[str]:
             f"data.tokenizer_revision={revision or 'null'}: expected a commit hash of 40 hexadecimal digits, because "
             f"data.tokenizer={data.tokenizer} is a Hub name. Set the commit hash, or set data.tokenizer{hint}."
         )
-    if isinstance(data, C4FilesConfig) and data.files is None:
-        yield (
-            "data.files=null: data=c4_files reads local files. Set data.files=FOLDER, where FOLDER contains "
-            "c4-train.*.json.gz and c4-validation.*.json.gz, or use a glob."
-        )
-    if isinstance(data, FilesConfig) and data.files is None and data.validation_files is None:
-        yield "data.files=null: data=files reads local text files. Set data.files=FOLDER, or use a file or a glob."
-    elif is_evaluation_only(data) and data.tokenizer == "train":
-        yield (
-            "data.files=null: there is no text to train a tokenizer on. Set data.files=FOLDER or, for a cache with "
-            "only evaluation text, data.tokenizer=RUN."
-        )
-    elif is_evaluation_only(data) and data.longest_document is not None:
-        yield f"data.longest_document={data.longest_document} has no effect without data.files. Remove it."
 
 
 def check_padded_rows(config: RunConfig) -> Iterator[str]:

@@ -21,7 +21,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from llama_c4.config.schema import DataConfig, MarkovConfig
+from llama_c4.config.schema import DataConfig
 
 BYTES_PER_TOKEN = 2
 MIB = 1 << 20
@@ -45,7 +45,7 @@ def count_required_tokens(data: DataConfig, *, total_sequences: int, context_len
     `total_sequences` sequences. Loader v2 needs full shard groups plus the rest of the last sequence, although it also
     uses a partial last group if the source is exhausted. A multi-pass run needs only the tokens of one pass.
     """
-    stride = context_length + (uses_sequence_packing(data) or getattr(data, "padded_rows", False))
+    stride = context_length + data.has_separate_sequences
     if data.fixed_tokens is not None:
         total_sequences = data.fixed_tokens // context_length
     else:
@@ -60,11 +60,6 @@ def count_required_tokens(data: DataConfig, *, total_sequences: int, context_len
         context_length=context_length,
         stride=stride,
     )
-
-
-def uses_sequence_packing(data: DataConfig) -> bool:
-    """Check whether the training split is prepared with sequence packing."""
-    return not isinstance(data, MarkovConfig) and data.longest_document is not None
 
 
 def _check_positive(**sizes: int) -> None:

@@ -15,7 +15,9 @@ from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import (
+    CACHE_FORMAT,
     CACHE_TOKENIZER_FILE,
+    CACHE_VERSION,
     MANIFEST_FILE,
     PROVENANCE_FILE,
     Shard,
@@ -24,7 +26,7 @@ from llama_c4.data.cache import (
     compute_manifest_identity,
     get_partial_path,
 )
-from llama_c4.data.cache_summary import Overlap, measure_overlap
+from llama_c4.data.preparation.overlap import Overlap, measure_overlap
 from llama_c4.data.preparation.shards import FullShards, translate_write_errors
 from llama_c4.runtime.atomic_io import atomic_write, format_strict_json, move, sync_folder
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock
@@ -131,13 +133,33 @@ class WorkingFolder:
         self._clear()
         self._journal = {}
 
-    def publish(self, manifest: dict[str, Any]) -> TokenCache:
-        """Turn the folder into the finished cache, and open it.
+    def publish(self, entries: dict[str, Any], base: TokenCache | None) -> TokenCache:
+        """Write the manifest, turn the folder into the finished cache, and open it.
 
         A new cache is created by renaming the folder. If an existing cache is extended, the new shards are moved into
         it, and its manifest is replaced last.
+
+        Args:
+            entries: The source's manifest entries: its `cache_settings`, `splits`, and any others that it has.
+            base: The cache that is being extended, if any.
         """
-        manifest = {**manifest, "identity": compute_manifest_identity(manifest)}
+        ancestors = []
+        if base is not None:
+            ancestors = [
+                *base.manifest["ancestors"],
+                {"identity": base.identity, "train_tokens": base.train.num_tokens},
+            ]
+        manifest = {
+            "format": CACHE_FORMAT,
+            "version": CACHE_VERSION,
+            "eos_id": None,
+            "tokenizer": None,
+            "entropy_floor": None,
+            "validation_complete": entries["splits"]["validation"]["complete"],
+            **entries,
+            "ancestors": ancestors,
+        }
+        manifest["identity"] = compute_manifest_identity(manifest)
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
         self._clear(keep={*shards, CACHE_TOKENIZER_FILE, PROVENANCE_FILE, _JOURNAL_FILE})
         with translate_write_errors(self._cache_path):

@@ -14,26 +14,20 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Any, Protocol
+from typing import Any
 
 from llama_c4.config.composition.cache_defaults import SOURCE_PATH_KEYS, SOURCE_PATHS_FILE
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
-from llama_c4.config.schema import DataConfig, MarkovConfig, TextConfig, TokenFilesConfig
-from llama_c4.config.validation.exclusive_keys import is_evaluation_only
-from llama_c4.data.cache import TokenCache
+from llama_c4.config.schema import DataConfig
+from llama_c4.data.cache import TokenCache, is_legacy
 from llama_c4.data.cache_code import check_cache_code, record_cache_code
-from llama_c4.data.cache_match import check_cache, find_capacity_error
-from llama_c4.data.preparation.markov import MarkovPreparation
-from llama_c4.data.preparation.packed_rows import PackedTextPreparation, TokenFilesPreparation
-from llama_c4.data.preparation.partial_cache import WorkingFolder, claim_working_folder
+from llama_c4.data.preparation.partial_cache import claim_working_folder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.shards import DiskFullError, translate_write_errors
-from llama_c4.data.preparation.text import TextPreparation
+from llama_c4.data.sources.source import CacheRequest, Source, build_source
 from llama_c4.runtime.atomic_io import format_strict_json, write_text
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
-
-__all__ = ["check_cache", "exit_on_sigterm", "find_capacity_error", "prepare"]
 
 
 def prepare(
@@ -70,76 +64,28 @@ def prepare(
     """
     path = Path(data.cache_dir)
     with exit_on_sigterm(), PreparationDisplay(enabled=progress) as display:
-        preparation: _Preparation
-        if isinstance(data, MarkovConfig):
-            preparation = MarkovPreparation(data, vocab_size=vocab_size, display=display)
-        elif isinstance(data, TokenFilesConfig):
-            preparation = TokenFilesPreparation(
-                data,
-                vocab_size=vocab_size,
-                context_length=context_length,
-                train_tokens_needed=train_tokens_needed,
-                display=display,
-            )
-        elif data.longest_document is not None:
-            preparation = PackedTextPreparation(
-                data,
-                vocab_size=vocab_size,
-                context_length=context_length,
-                train_tokens_needed=train_tokens_needed,
-                display=display,
-            )
-        else:
-            preparation = TextPreparation(
-                data,
-                vocab_size=vocab_size,
-                train_tokens_needed=train_tokens_needed,
-                display=display,
-                row_targets=context_length if data.padded_rows else None,
-            )
+        source = build_source(data, legacy=is_legacy(path))
+        request = CacheRequest(vocab_size, context_length, source.count_min_tokens(train_tokens_needed), display)
         cache = _open_existing(path)
         check_cache_code(data, accept=accept_code_change)
-        if verify or (cache is not None and preparation.is_large_enough(cache)):
+        if verify or (cache is not None and request.is_met(cache)):
             cache = cache or TokenCache.open(path)  # raises the error for a missing cache
-            preparation.check_existing(cache)
+            source.check_existing(cache, request)
             skip_saving_paths = verify or (path / SOURCE_PATHS_FILE).exists() or not os.access(path, os.W_OK)
         else:
-            cache, skip_saving_paths = _build_cache(path, preparation), False
+            cache, skip_saving_paths = _build_cache(path, source, request), False
             record_cache_code(data)
-        if not skip_saving_paths and not isinstance(data, MarkovConfig):
-            _save_source_locations(path, data)
-    if cache.train.num_sequences(context_length) == 0 and not is_evaluation_only(data):
+        # With the corpus and tokenizer paths, a later command can extend the cache given only its folder.
+        names = (key.removeprefix("data.") for key in SOURCE_PATH_KEYS)
+        if not skip_saving_paths and (paths := {name: vars(data)[name] for name in names if name in vars(data)}):
+            with translate_write_errors(path):
+                write_text(path / SOURCE_PATHS_FILE, format_strict_json(paths))
+    if cache.train.num_sequences(context_length) == 0 and not data.is_evaluation_only:
         raise DataError(
             f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one sequence of "
             f"model.context_length={context_length} targets. Use more text or a shorter context."
         )
     return cache
-
-
-def _save_source_locations(path: Path, data: TextConfig | TokenFilesConfig) -> None:
-    """Record the corpus and tokenizer paths, so that a later command can extend the cache given only its folder."""
-    names = [key.removeprefix("data.") for key in SOURCE_PATH_KEYS]
-    with translate_write_errors(path):
-        write_text(
-            path / SOURCE_PATHS_FILE,
-            format_strict_json({name: getattr(data, name) for name in names if hasattr(data, name)}),
-        )
-
-
-class _Preparation(Protocol):
-    """Builds and checks the cache for one kind of source."""
-
-    def is_large_enough(self, cache: TokenCache) -> bool:
-        """Check whether a cache has the requested number of tokens."""
-
-    def check_existing(self, cache: TokenCache) -> None:
-        """Raise DataError unless a cache has these settings and all its shards are intact."""
-
-    def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        """Write the missing tokens to the working folder, and return the manifest without its identity.
-
-        `base` is the existing cache to extend, or None for a new cache.
-        """
 
 
 def _open_existing(path: Path) -> TokenCache | None:
@@ -148,16 +94,16 @@ def _open_existing(path: Path) -> TokenCache | None:
     return TokenCache.open(path)
 
 
-def _build_cache(path: Path, preparation: _Preparation) -> TokenCache:
+def _build_cache(path: Path, source: Source[Any], request: CacheRequest) -> TokenCache:
     with claim_working_folder(path) as working_folder:
         base = _open_existing(path)  # another process may have finished it before we got the lock
         if base is not None:
-            preparation.check_existing(base)
-            if preparation.is_large_enough(base):
+            source.check_existing(base, request)
+            if request.is_met(base):
                 working_folder.discard()
                 return base
         try:
-            return working_folder.publish(preparation.build(working_folder, base))
+            return working_folder.publish(source.write(request, working_folder, base), base)
         except DiskFullError as error:
             working_folder.discard_if_empty()
             if not working_folder.num_shards:

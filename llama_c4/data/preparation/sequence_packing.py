@@ -8,11 +8,23 @@ document.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import math
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, replace
+from itertools import chain
+from typing import Any
 
 import numpy as np
 
-from llama_c4.data.cache import Tokens
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import TextConfig
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, Tokens, read_provenance
+from llama_c4.data.preparation.partial_cache import TEXT_CACHE_FOLDER, WorkingFolder, claim_working_folder
+from llama_c4.data.preparation.shards import translate_write_errors, write_tokens
+from llama_c4.data.sources.source import CacheRequest
+
+_PIECE_TOKENS = 1 << 24
 
 
 def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[Tokens, int]:
@@ -48,3 +60,86 @@ def pack_stream(pieces: Iterable[Tokens], *, begin: int, longest: int, row_token
         rows, next_start = pack(pending, begin=begin, longest=longest, row_tokens=row_tokens)
         pending = pending[next_start:]
         yield rows
+
+
+def describe_packing(longest_document: int | None, context_length: int) -> dict[str, Any]:
+    """Build the manifest entry for sequence packing. A cache without sequence packing has none."""
+    if longest_document is None:
+        return {}
+    return {"rows": {"longest_document": longest_document, "context_length": context_length}}
+
+
+def write_packed_text(
+    data: TextConfig,
+    request: CacheRequest,
+    folder: WorkingFolder,
+    base: TokenCache | None,
+    *,
+    tokenize: Callable[[CacheRequest, WorkingFolder, TokenCache | None], dict[str, Any]],
+) -> dict[str, Any]:
+    """Write a text cache with sequence packing in its training split. Validation remains a token stream.
+
+    The corpus is first tokenized into an intermediate cache in the working folder, and an interrupted tokenization
+    resumes. Packing takes only seconds or minutes, so it starts over.
+
+    Args:
+        tokenize: Writes a cache without sequence packing. See `Source.write` for its arguments and the others.
+    """
+    packing, min_tokens = describe_packing(data.longest_document, request.context_length), request.min_tokens["train"]
+    settings = {**asdict(data), "cache_dir": None, "train_tokens": None, "prepare_processes": None}
+    del settings["padded_rows"]  # always false, and absent from preparations that older versions started
+    folder.resume({**packing, "data": settings, "vocab_size": request.vocab_size}, base=None)
+
+    def prepare_text_cache(train_tokens: int | None) -> TokenCache:
+        path = folder.path / TEXT_CACHE_FOLDER
+        text_request = replace(request, min_tokens={**request.min_tokens, "train": train_tokens})
+        cache = TokenCache.open(path) if path.exists() else None
+        if cache is not None and text_request.is_met(cache):
+            return cache
+        with claim_working_folder(path) as text_folder:
+            try:
+                return text_folder.publish(tokenize(text_request, text_folder, cache), cache)
+            except BaseException:
+                text_folder.discard_if_empty()
+                raise
+
+    text_cache = prepare_text_cache(min_tokens)
+    fingerprint = text_cache.manifest["tokenizer"]["fingerprint"]
+    if base is not None and base.manifest["tokenizer"]["fingerprint"] != fingerprint and data.tokenizer == "train":
+        raise DataError(
+            f"data.cache_dir={base.path} cannot be extended, because data.tokenizer={data.tokenizer} now "
+            "produces a different tokenizer. Prepare a new data.cache_dir."
+        )
+    while not request.is_met_by("train", record := _pack_training_split(text_cache, data, request, folder)):
+        assert min_tokens is not None
+        growth_factor = min_tokens / max(record["tokens"], min_tokens // 2)  # packing drops tokens, so tokenize more
+        text_cache = prepare_text_cache(math.ceil(text_cache.train.num_tokens * growth_factor))
+    with translate_write_errors(folder.path):
+        for name in (CACHE_TOKENIZER_FILE, *(shard.path.name for shard in text_cache.validation.shards)):
+            shutil.copyfile(text_cache.path / name, folder.path / name)
+    counts = {"read": text_cache.train.num_tokens, "kept": record["tokens"]}
+    folder.write_provenance({**read_provenance(text_cache.path), "packing": counts})
+    return text_cache.manifest | packing | {"splits": text_cache.manifest["splits"] | {"train": record}}
+
+
+def _pack_training_split(
+    text_cache: TokenCache, data: TextConfig, request: CacheRequest, folder: WorkingFolder
+) -> dict[str, Any]:
+    """Write all training documents of a cache with sequence packing, and return the manifest record of the split."""
+    split, eos_id = text_cache.train, text_cache.eos_id
+    assert eos_id is not None and data.longest_document is not None
+    starts = range(0, split.num_tokens, _PIECE_TOKENS)
+    pieces = (split.read(start, min(_PIECE_TOKENS, split.num_tokens - start)) for start in starts)
+    # Each EOS serves as the next document's begin token, so the first document needs an extra EOS.
+    tokens = chain([np.array([eos_id], split.dtype)], pieces)
+    record = write_tokens(
+        folder.path,
+        "train",
+        pack_stream(tokens, begin=eos_id, longest=data.longest_document, row_tokens=request.context_length + 1),
+        shard_tokens=data.shard_tokens,
+        min_tokens=None,
+        display=request.display,
+        dtype=split.dtype,
+    )
+    text_record = text_cache.manifest["splits"]["train"]
+    return record | {key: text_record[key] for key in ("documents", "complete", "files", "skipped")}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import UINT16, TokenDtype, Tokens, count_unknown_tokens
+from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.sources.documents import Document, ReadSnapshot
 from llama_c4.runtime.atomic_io import DISK_FULL_ERRNOS, flush_to_disk, move
 
@@ -135,12 +136,13 @@ class SplitWriter:
         name: str,
         *,
         shard_tokens: int,
-        start: FullShards,
-        on_full_shard: Callable[[FullShards], None],
+        start: FullShards | None = None,
+        on_full_shard: Callable[[FullShards], None] = lambda _: None,
         unknown_id: int | None = None,
         dtype: TokenDtype = UINT16,
         padding_id: int | None = None,
     ) -> None:
+        start = start or FullShards()
         self._folder = folder
         self._name = name
         self._shard_tokens = shard_tokens
@@ -232,6 +234,53 @@ class SplitWriter:
         record = self._close(self._shard, f"{self._name}-{len(self._full_shards.shards):05d}.bin")
         self._full_shards = FullShards((*self._full_shards.shards, record), cursor)
         self._on_full_shard(self._full_shards)
+
+
+def write_tokens(
+    folder: Path,
+    split: str,
+    pieces: Iterable[Tokens],
+    *,
+    shard_tokens: int,
+    min_tokens: int | None,
+    display: PreparationDisplay,
+    dtype: TokenDtype,
+) -> dict[str, Any]:
+    """Write tokens to the shards of a split until it has enough. An interrupted split starts over.
+
+    Args:
+        folder: Destination of the shards.
+        split: `train` or `validation`.
+        pieces: Token arrays [n], or sequences [n, T + 1], which are never cut.
+        shard_tokens: Tokens per full shard.
+        min_tokens: Stop once the split has this many tokens; None writes all pieces.
+        display: Shows progress.
+        dtype: The type in which the tokens are stored.
+    Returns:
+        The manifest record of the split.
+    """
+    display.start(split)
+    writer = SplitWriter(
+        folder,
+        split,
+        shard_tokens=shard_tokens,
+        dtype=dtype,
+    )
+    complete = True
+    try:
+        for piece in pieces:
+            tokens_per_row = piece[0].size if len(piece) else 1
+            num_rows = len(piece) if min_tokens is None else -(-(min_tokens - writer.num_tokens) // tokens_per_row)
+            writer.add(EncodedBatch(piece[:num_rows].reshape(-1), [], np.empty(0, np.int64)))
+            fraction = None if min_tokens is None else writer.num_tokens / min_tokens
+            display.update(tokens=writer.num_tokens, fraction=fraction)
+            if min_tokens is not None and writer.num_tokens >= min_tokens:
+                complete = False
+                break
+        record = writer.finish()
+    finally:
+        writer.abort()
+    return {**record, "text_bytes": None, "cursor": None, "complete": complete, "files": [], "skipped": {}}
 
 
 class _OpenShard:

@@ -12,21 +12,18 @@ import numpy as np
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig
-from llama_c4.config.validation.exclusive_keys import is_evaluation_only
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.preparation.partial_cache import WorkingFolder
-from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.shards import Cursor, EncodedBatch, FullShards, SplitWriter
-from llama_c4.data.sources.build import build_empty_split_error
 from llama_c4.data.sources.documents import (
     SHUFFLE_BYTES,
     Document,
     DocumentSource,
     ReadProgress,
-    ReadSnapshot,
     ShuffleByteLimit,
     shuffle_documents,
 )
+from llama_c4.data.sources.source import CacheRequest
 from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_on_unsafe_cuts
 
 UNKNOWN_CHECK_TOKENS = 1_000_000
@@ -39,31 +36,26 @@ class TextSplitBuilder:
     Args:
         name: `train` or `validation`.
         data: The data config.
-        min_tokens: Stop after the document that reaches this token count; None writes the entire split.
-        working_folder: Receives the shards, and records the progress for resuming.
         source: The corpus.
+        request: The cache to write. The split ends with the document that reaches its token count.
+        working_folder: Receives the shards, and records the progress for resuming.
         encoder: Tokenizes the documents.
-        display: Shows progress and warnings.
         vocab_size: The cache's vocabulary size, which may be below the tokenizer's.
-        row_targets: The context length of padded rows; None writes a token stream.
     """
 
     def __init__(
         self,
         name: str,
         data: TextConfig,
-        *,
-        min_tokens: int | None,
-        working_folder: WorkingFolder,
         source: DocumentSource,
+        request: CacheRequest,
+        working_folder: WorkingFolder,
         encoder: Encoder,
-        display: PreparationDisplay,
         vocab_size: int,
-        row_targets: int | None,
     ) -> None:
-        self._vocab_size, self._row_targets = vocab_size, row_targets
-        self._name, self._data, self._min_tokens = name, data, min_tokens
-        self._working_folder, self._source, self._encoder, self._display = working_folder, source, encoder, display
+        self._name, self._data, self._source, self._request = name, data, source, request
+        self._working_folder, self._encoder, self._vocab_size = working_folder, encoder, vocab_size
+        self._display = request.display
 
     def build(self, base: TokenCache | None) -> dict[str, Any]:
         """Return the split's manifest record, reusing an existing split if it is large enough and extending it if not.
@@ -74,7 +66,7 @@ class TextSplitBuilder:
         name, working_folder = self._name, self._working_folder
         base_record = base.manifest["splits"][name] if base is not None else None
         for record in (working_folder.get_finished_split(name), base_record):
-            if record is not None and has_min_tokens(record, self._min_tokens):
+            if record is not None and self._request.is_met_by(name, record):
                 return record
         base_shards = (
             FullShards()
@@ -107,7 +99,7 @@ class TextSplitBuilder:
             on_full_shard=lambda shards: self._working_folder.save_full_shards(name, shards),
             unknown_id=tokenizer.unknown_id,
             dtype=tokenizer.dtype,
-            padding_id=None if self._row_targets is None else tokenizer.eos_id,
+            padding_id=tokenizer.eos_id if self._data.padded_rows else None,
         )
         try:
             with closing(self._source.documents(name, read_progress)) as documents:
@@ -123,12 +115,13 @@ class TextSplitBuilder:
         finally:
             writer.abort()
         snapshot = read_progress.snapshot if complete else writer.snapshot
-        if record["documents"] == 0 and not (name == "train" and is_evaluation_only(self._data)):
-            raise build_empty_split_error(self._data, name)
+        if record["documents"] == 0 and not (name == "train" and self._data.is_evaluation_only):
+            raise self._source.build_empty_split_error(name)
         if shuffle_limit.first_exceeded_at is not None and shuffle_limit.first_exceeded_at < record["documents"]:
             record["shuffle_bytes"] = shuffle_limit.limit
-        has_files = self._source.files(name) is not None
-        return {**record, "complete": complete, **_build_source_record(snapshot, has_files=has_files)}
+        files = [] if self._source.files(name) is None else [file.to_json() for file in snapshot.files]
+        skipped = {file: dict(kinds) for file, kinds in snapshot.skipped.items()}
+        return {**record, "complete": complete, "files": files, "skipped": skipped}
 
     def _add_batches(
         self, writer: SplitWriter, batches: Iterator[EncodedBatch], read_progress: ReadProgress, offset: int
@@ -143,10 +136,10 @@ class TextSplitBuilder:
         Returns:
             True if the corpus ended first.
         """
-        min_tokens = self._min_tokens
+        min_tokens = self._request.min_tokens[self._name]
         for batch in batches:
-            if self._row_targets is not None:
-                batch = batch.pad_documents(self._row_targets)
+            if self._data.padded_rows:
+                batch = batch.pad_documents(self._request.context_length)
             if offset:
                 if offset >= batch.ends[0]:
                     raise CorpusChangedError
@@ -170,11 +163,6 @@ class TextSplitBuilder:
 
 class CorpusChangedError(Exception):
     """The source no longer yields the documents that the full shards were built from."""
-
-
-def has_min_tokens(record: dict[str, Any], min_tokens: int | None) -> bool:
-    """Check whether a split's manifest record has `min_tokens` tokens or its source is exhausted."""
-    return record["complete"] or (min_tokens is not None and record["tokens"] >= min_tokens)
 
 
 def _restore_shuffle_limit(base_record: dict[str, Any] | None) -> ShuffleByteLimit:
@@ -201,10 +189,3 @@ def _estimate_progress(writer: SplitWriter, read_progress: ReadProgress, min_tok
     if read_progress.fraction and read_progress.documents:
         fractions.append(writer.num_documents * read_progress.fraction / read_progress.documents)
     return min(1.0, max(fractions)) if fractions else None
-
-
-def _build_source_record(snapshot: ReadSnapshot, *, has_files: bool) -> dict[str, Any]:
-    """Build the `files` and `skipped` entries of a split's manifest record."""
-    files = [{"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in snapshot.files]
-    skipped = {name: dict(kinds) for name, kinds in snapshot.skipped.items()}
-    return {"files": files if has_files else [], "skipped": skipped}

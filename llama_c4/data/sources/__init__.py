@@ -1,1 +1,1 @@
-"""Corpora: C4, Hugging Face datasets, local text files, the embedded sample and synthetic tokens."""
+"""Data sources and their file readers. The source of `data.name=NAME` is `SOURCE` in the module `NAME`."""

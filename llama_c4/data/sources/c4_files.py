@@ -4,42 +4,52 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator
+from functools import cached_property
 from pathlib import Path
+from typing import Any, final
 
 from llama_c4.config.errors import DataError
+from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.sources.dataset_folder import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
+from llama_c4.data.sources.text import TextSource
 from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents, translate_read_errors
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
 
 
-class C4Files:
-    """A document source over local C4 files.
-
-    Args:
-        train: Files of the training split, in reading order.
-        validation: Files of the validation split, in reading order.
-        skipped: The files that are not read, with the reason for each.
-    """
-
-    def __init__(self, *, train: list[Path], validation: list[Path], skipped: dict[Path, str] | None = None) -> None:
-        self._paths = {"train": train, "validation": validation}
-        self.selection = FileSelection(train, validation, skipped or {})
+@final
+class C4FilesSource(TextSource[C4FilesConfig]):
+    """Local C4 files, which are listed on first use."""
 
     def settings(self) -> dict[str, object]:
-        return {"kind": "c4_files"}
-
-    def files(self, split: str) -> list[SourceFile] | None:
-        return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._paths[split]]
+        return {}
 
     def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split in file and line order."""
-        yield from read_documents([(path.name, path) for path in self._paths[split]], read_progress, TextFormat())
+        files = [(path.name, path) for path in self._selection.files(split)]
+        yield from read_documents(files, read_progress, TextFormat())
+
+    def files(self, split: str) -> list[SourceFile]:
+        return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._selection.files(split)]
+
+    @property
+    def location(self) -> str | None:
+        return self.data.files
+
+    @cached_property
+    def _selection(self) -> FileSelection[Path]:
+        return find_c4_files(self.data.files, self.data.validation_files, legacy=self.legacy)
+
+    def _describe_inputs(self, splits: dict[str, Any]) -> dict[str, Any]:
+        return {"skipped_files": self._selection.skipped_names()}
+
+
+SOURCE = C4FilesSource
 
 
 @translate_read_errors("data.files")
-def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> C4Files:
+def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> FileSelection[Path]:
     """Find the files of both splits. Validation files are never used for training.
 
     Args:
@@ -84,7 +94,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
         )
     for path in (*train, *validation):
         check_file(path, TextFormat())
-    return C4Files(train=train, validation=validation, skipped=selection.skipped)
+    return FileSelection(train, validation, selection.skipped)
 
 
 def _list_hub_files(folder: Path, split: str) -> list[Path]:

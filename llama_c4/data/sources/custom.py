@@ -9,7 +9,8 @@ from typing import Protocol, final, runtime_checkable
 
 from llama_c4.config.instantiate import bind_target, import_target
 from llama_c4.config.schema import CustomDataConfig
-from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
+from llama_c4.data.sources.documents import Document, ReadProgress, parse_documents
+from llama_c4.data.sources.text import TextSource
 
 
 @runtime_checkable
@@ -22,29 +23,25 @@ class Corpus(Protocol):
 
 
 @final
-class CustomCorpus:
-    """A document source over a custom class, which is imported only when documents are read.
+class CustomSource(TextSource[CustomDataConfig]):
+    """The texts of a custom class, which is imported only when documents are read.
 
-    Args:
-        data: The class path and its arguments. They identify the corpus; `data.cache_code` checks its code.
+    The class path and its arguments identify the corpus; `data.cache_code` checks its code.
     """
-
-    def __init__(self, data: CustomDataConfig) -> None:
-        self._data = data
 
     def settings(self) -> dict[str, object]:
         # Stored as one string, so that removing an argument also counts as a changed setting.
-        arguments = json.dumps(self._data.init_args, sort_keys=True)
-        return {"kind": "custom", "class_path": self._data.class_path, "init_args": arguments}
-
-    def files(self, split: str) -> list[SourceFile] | None:
-        return None
+        arguments = json.dumps(self.data.init_args, sort_keys=True)
+        return {"class_path": self.data.class_path, "init_args": arguments}
 
     def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
-        factory = import_target("data", self._data.class_path, base=Corpus)
+        factory = import_target("data", self.data.class_path, base=Corpus)
         if not isinstance(factory, type) and "split" in inspect.signature(factory).parameters:  # a generator function
-            texts = bind_target("data", self._data, reserved={"split": "llama-c4 prepare"})(split=split)
+            texts = bind_target("data", self.data, reserved={"split": "llama-c4 prepare"})(split=split)
         else:
-            texts = bind_target("data", self._data, base=Corpus)().texts(split)
+            texts = bind_target("data", self.data, base=Corpus)().texts(split)
         yield from parse_documents(({"text": text} for text in texts), split, read_progress)
+
+
+SOURCE = CustomSource

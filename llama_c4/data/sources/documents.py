@@ -1,4 +1,4 @@
-"""The document source interface, read progress, and the shuffle buffer."""
+"""Documents, the progress of reading them, and the shuffle buffer."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from llama_c4.config.errors import DataError
 from llama_c4.data.sources.json_rows import RowCounts, SkippedRow, extract_row_text
 
 SHUFFLE_BYTES = 1 << 30
@@ -31,6 +32,10 @@ class SourceFile:
     num_bytes: int
     sha256: str | None = None
     path: Path | None = None
+
+    def to_json(self) -> dict[str, object]:
+        """Return the record of the file in a manifest."""
+        return {"name": self.name, "bytes": self.num_bytes, "sha256": self.sha256}
 
 
 @dataclass(frozen=True)
@@ -121,19 +126,13 @@ class ReadProgress:
 
 
 class DocumentSource(Protocol):
-    """A corpus of text with a `train` and a `validation` split."""
+    """The part of `text.TextSource` that reads a corpus."""
 
-    def settings(self) -> dict[str, object]:
-        """Return the plain values that identify the corpus in the manifest. Files are listed separately."""
-        ...
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]: ...
 
-    def files(self, split: str) -> list[SourceFile] | None:
-        """List the files of a split in reading order; None if the source is not based on local files."""
-        ...
+    def files(self, split: str) -> list[SourceFile] | None: ...
 
-    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
-        """Yield the documents of a split in order, updating `read_progress`. Close the generator to stop early."""
-        ...
+    def build_empty_split_error(self, split: str) -> DataError: ...
 
 
 def parse_documents(

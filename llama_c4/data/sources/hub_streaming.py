@@ -16,7 +16,6 @@ from typing import Any
 from llama_c4.config.errors import DataError
 from llama_c4.config.pretrained.hub import collapse_retry_messages
 from llama_c4.config.pretrained.tokenizer_files import download_tokenizer_file
-from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
 
@@ -48,55 +47,6 @@ def _limit_retries() -> Iterator[None]:
             restore.callback(setattr, datasets.config, key, getattr(datasets.config, key))
             setattr(datasets.config, key, 1)
         yield
-
-
-class HubDataset:
-    """A document source over a streamed Hub dataset.
-
-    Args:
-        dataset: Dataset name, such as `allenai/c4`.
-        config: Dataset configuration, such as `en`.
-        revision: A 40-digit commit hash. A branch could change during preparation.
-        sleep: Waits for the given number of seconds between retries.
-    """
-
-    def __init__(
-        self, dataset: str, config: str, *, revision: str, sleep: Callable[[float], None] = time.sleep
-    ) -> None:
-        self._dataset = dataset
-        self._config = config
-        self._revision = revision
-        self._sleep = sleep
-
-    def settings(self) -> dict[str, object]:
-        return {
-            "kind": "c4",
-            "dataset": self._dataset,
-            "dataset_config": self._config,
-            "revision": self._revision,
-        }
-
-    def files(self, split: str) -> list[SourceFile] | None:
-        return None
-
-    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
-        """Yield each document of a split exactly once, in file order, resuming after network failures.
-
-        Raises:
-            DataError: The Hub is unreachable at the start, or stays unreachable for minutes after a failure.
-        """
-        with contextlib.closing(
-            stream_rows(lambda: self._open(split), self._describe_split(split), self._sleep)
-        ) as rows:
-            yield from parse_documents(rows, split, read_progress)
-
-    def _describe_split(self, split: str) -> str:
-        return f"{self._dataset} ({self._config}, {split}, revision {self._revision})"
-
-    def _open(self, split: str) -> Any:
-        import datasets
-
-        return datasets.load_dataset(self._dataset, self._config, split=split, streaming=True, revision=self._revision)
 
 
 DatasetRow = Mapping[str, Any]

@@ -12,17 +12,52 @@ H(p) is a lower bound on any model's expected loss. The mean of -ln p over n tok
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any, final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import Tokens, get_token_dtype
+from llama_c4.data.cache import TokenCache, Tokens, get_token_dtype
+from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.sources.source import CacheRequest, Source
 
 CHUNK_TOKENS = 1 << 16
 # Seed keys that separate the random streams of the transition table and of the two splits.
 _TABLE_SEED_KEY, _SPLIT_SEED_KEYS = 0, {"train": 1, "validation": 2}
+
+
+@final
+class MarkovSource(Source[MarkovConfig]):
+    """Samples both splits of a chain. This takes only seconds, so an interrupted preparation starts over."""
+
+    is_extendable = False
+
+    def settings(self) -> dict[str, object]:
+        data = self.data
+        return {
+            "successors": data.successors,
+            "chain_seed": data.chain_seed,
+            "train_tokens": data.train_tokens,
+            "validation_tokens": data.validation_tokens,
+        }
+
+    def write(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        data, settings = self.data, self.cache_settings(request.vocab_size)
+        chain = MarkovChain(vocab_size=request.vocab_size, successors=data.successors, seed=data.chain_seed)
+        folder.resume({"settings": settings}, base=None)
+        splits = {
+            name: self.write_split(name, chain.tokens(name, num_tokens), request, folder) | {"complete": True}
+            for name, num_tokens in (("train", data.train_tokens), ("validation", data.validation_tokens))
+        }
+        return settings | {"entropy_floor": chain.entropy_rate, "entropy_std": chain.entropy_std, "splits": splits}
+
+    def summarize(self, cache: TokenCache) -> tuple[list[str], list[str]]:
+        return [], []
+
+
+SOURCE = MarkovSource
 
 
 class MarkovChain:
@@ -79,8 +114,3 @@ def _compute_entropy(probabilities: NDArray[np.float64]) -> tuple[float, float]:
     nats = -np.log(probabilities)
     mean = float(probabilities @ nats)
     return mean, float(probabilities @ np.square(nats - mean)) ** 0.5
-
-
-def build_chain(data: MarkovConfig, *, vocab_size: int) -> MarkovChain:
-    """Build the Markov chain of a data config."""
-    return MarkovChain(vocab_size=vocab_size, successors=data.successors, seed=data.chain_seed)

@@ -6,10 +6,11 @@ from pathlib import Path
 
 from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.config.schema import MarkovConfig, RunConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.schema import RunConfig, TextConfig
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import check_same_ids, compare_tokenizer
+from llama_c4.data.cache_match import check_same_ids
+from llama_c4.data.preparation.cache_tokenizer import compare_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.loading.inference import LoadedRun
@@ -45,7 +46,7 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
         try:
             cache = open_trained_cache(config, identity, checkpoint=run.path)
         except (CheckpointError, DataError):
-            if isinstance(config.data, MarkovConfig):  # the ids of another chain mean something else
+            if config.data.is_synthetic:  # the ids of another chain mean something else
                 raise
         else:
             # An export records no cache identity, and equal settings can train different tokenizers on other text.
@@ -61,8 +62,8 @@ def _check_ids(run: LoadedRun, cache: TokenCache, config: RunConfig) -> None:
     """Check that the model can read `cache`, which is the `data.cache_dir` of `config`."""
     data, vocab_size, setting = run.config.data, run.config.model.vocab_size, f"data.cache_dir={cache.path}"
     model = run.pretrained.name if run.pretrained and run.pretrained.repository else _find_folder(run)
-    is_token_files = isinstance(data, TokenFilesConfig) and cache.manifest["source"]["kind"] == data.name
-    if is_token_files and cache.eos_id == getattr(data, "document_begin", None) and cache.vocab_size <= vocab_size:
+    is_token_files = data.is_pretokenized and cache.manifest["source"]["kind"] == data.name
+    if is_token_files and cache.eos_id == data.document_token and cache.vocab_size <= vocab_size:
         logger.warning(f"{setting}: token files have no tokenizer; assuming that it is the tokenizer of {model}")
         return
     fingerprint = read_tokenizer_record(run.weights).get("fingerprint")

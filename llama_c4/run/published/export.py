@@ -27,7 +27,7 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.formatting import escape_markdown
-from llama_c4.config.schema import ModelConfig, RunConfig, TextConfig
+from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
@@ -102,7 +102,7 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
         cache = open_trained_cache(config, stored_weights.header.cache_identity, checkpoint=stored_weights.path)
         make_fixed_set(fixed_set, cache, FixedSetSpec.from_model(config.model, fixed_tokens=config.data.fixed_tokens))
     files = {"config.json": format_strict_json(dataclasses.asdict(config)).encode()}
-    if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
+    if config.data.tokenizer_name is not None or (run_dir / TOKENIZER_FILE).is_file():
         try:
             files |= serialize_tokenizer(find_tokenizer(config, stored_weights))
         except (DataError, CheckpointError) as error:

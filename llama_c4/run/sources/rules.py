@@ -40,7 +40,7 @@ def list_changes(config: RunConfig, parent: RunConfig) -> dict[str, str]:
     """Map each recipe setting that differs from the parent's to `key: parent's value → the run's value`."""
     changes = diff_settings(select_settings(parent, "recipe"), select_settings(config, "recipe"))
     changes.pop("training.source_digest", None)
-    if getattr(parent.data, "tokenizer", None) == getattr(config.data, "tokenizer", None):
+    if parent.data.tokenizer_name == config.data.tokenizer_name:
         changes.pop("data.tokenizer", None)  # a local tokenizer is not in the recipe of a run with training.init_from
     return changes
 

@@ -206,7 +206,7 @@ def _check_tokenizer(config: RunConfig, source: Source, cache: TokenCache, subje
             raise DataError(f"data.cache_dir={cache.path} has no tokenizer")
         tokenizer = find_tokenizer(source.config, source.weights)
     except UserError as error:
-        if record and getattr(config.data, "tokenizer", None) == "train" and isinstance(source.weights, StoredWeights):
+        if record and config.data.tokenizer_name == "train" and isinstance(source.weights, StoredWeights):
             raise DataError(
                 f"{subject}: data.cache_dir={cache.path} is not the source's cache and has trained its own tokenizer, "
                 f"which cannot be compared with the source's. Restore its cache in {source.config.data.cache_dir}."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +16,7 @@ from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.loading.loader import SequenceStream, build_stream
 from llama_c4.data.loading.shuffle_order import count_required_tokens
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS, markov, write_cache
+from tests.data.small_corpus import configuration
 
 SEED = 3
 SEQUENCES = 32
@@ -125,11 +127,9 @@ def test_workers_share_every_pass(cache: TokenCache) -> None:
 
 
 @pytest.mark.parametrize("needed", [33, 64, 65, 1000])
-def test_exhausted_corpus_error_suggests_the_minimum_passes(cache: TokenCache, needed: int) -> None:
-    data = markov(cache)
-    text = type(
-        "Text", (), {**vars(data), "name": "c4_files", "longest_document": None}
-    )()  # for a Markov source, the hint is a longer chain instead
+def test_exhausted_corpus_error_suggests_the_minimum_passes(cache: TokenCache, needed: int, tmp_path: Path) -> None:
+    data = markov(cache)  # for a Markov source, the hint is a longer chain instead
+    text = replace(configuration(tmp_path), shard_tokens=data.shard_tokens, shuffle_group_size=data.shuffle_group_size)
     error = find_capacity_error(cache, text, needed_sequences=needed, context_length=CONTEXT_LENGTH)
     assert error is not None
     passes = int(error.split("set data.passes=")[1].split()[0])

@@ -17,9 +17,9 @@ import pytest
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig, MarkovConfig
 from llama_c4.data.cache import MANIFEST_FILE, TokenCache
-from llama_c4.data.preparation import text as text_preparation
 from llama_c4.data.preparation import text_split
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources import text as text_source
 from llama_c4.data.sources.markov import MarkovChain
 from llama_c4.data.tokenization import encode_pool
 from llama_c4.data.tokenization.encode_pool import Encoder
@@ -68,13 +68,13 @@ def test_process_count_follows_the_cgroup_cpu_limit(
 ) -> None:
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "300000 100000"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
-    process_counts, build = list[int](), text_preparation.build_encoder
+    process_counts, build = list[int](), text_source.build_encoder
 
     def counted(tokenizer: Tokenizer, *, processes: int) -> AbstractContextManager[Encoder]:
         process_counts.append(processes)
         return build(tokenizer, processes=1)
 
-    monkeypatch.setattr(text_preparation, "build_encoder", counted)
+    monkeypatch.setattr(text_source, "build_encoder", counted)
     run(data, prepare_processes=None)
     assert process_counts == [3]
 

@@ -12,20 +12,22 @@ from typing import Never
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.c4_files import C4Files, find_c4_files
+from llama_c4.data.sources.c4_files import find_c4_files
+from llama_c4.data.sources.dataset_folder import FileSelection
 from llama_c4.data.sources.documents import ReadProgress
+from llama_c4.data.sources.text_files import TextFormat, read_documents
 from tests.data.small_corpus import write_rows
 
 
 def read_texts(*files: Path) -> tuple[list[str], ReadProgress]:
     """Read all texts of the files, and return them with the read progress."""
     reading = ReadProgress()
-    source = C4Files(train=list(files), validation=[])
-    return [document.text.decode() for document in source.documents("train", reading)], reading
+    documents = read_documents([(path.name, path) for path in files], reading, TextFormat())
+    return [document.text.decode() for document in documents], reading
 
 
-def names(source: C4Files, split: str) -> list[str]:
-    return [file.name for file in source.files(split) or []]
+def names(selection: FileSelection[Path], split: str) -> list[str]:
+    return [file.name for file in selection.files(split)]
 
 
 def touch(folder: Path, *file_names: str) -> None:
@@ -46,9 +48,9 @@ def test_only_clean_english_files_are_selected(tmp_path: Path) -> None:
 def test_english_subfolder_is_selected_from_a_full_copy(tmp_path: Path) -> None:
     for folder in ("en", "en.noclean", "realnewslike"):
         touch(tmp_path / folder, "c4-train.00000-of-00002.json.gz", "c4-validation.00000-of-00001.json.gz")
-    texts, _ = read_texts(*find_c4_files(str(tmp_path), None)._paths["train"])
+    texts, _ = read_texts(*find_c4_files(str(tmp_path), None).train)
     assert texts == ["c4-train.00000-of-00002.json.gz"]
-    assert find_c4_files(str(tmp_path), None)._paths["train"][0].parent.name == "en"
+    assert find_c4_files(str(tmp_path), None).train[0].parent.name == "en"
 
 
 def test_files_are_sorted_by_shard_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,7 +186,7 @@ def test_corrupt_archive_error_names_the_file(tmp_path: Path, kind: str) -> None
 def test_file_hash_is_recorded_once_the_file_is_fully_read(tmp_path: Path) -> None:
     one, two = write_rows(tmp_path / "1.json.gz", ["a", "b"]), write_rows(tmp_path / "2.json.gz", ["c", "d"])
     reading = ReadProgress()
-    documents = list(C4Files(train=[one, two], validation=[]).documents("train", reading))
+    documents = list(read_documents([(one.name, one), (two.name, two)], reading, TextFormat()))
     hashes = [hashlib.sha256(path.read_bytes()).hexdigest() for path in (one, two)]
     assert [file.sha256 for file in reading.snapshot.files] == hashes
     assert [file.num_bytes for file in reading.snapshot.files] == [one.stat().st_size, two.stat().st_size]

@@ -10,6 +10,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
+from functools import cache
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,10 +20,11 @@ import datasets
 import huggingface_hub
 import pytest
 
+from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources import hub_streaming
+from llama_c4.data.sources import c4, hub_streaming
 from llama_c4.data.sources.documents import ReadProgress
-from llama_c4.data.sources.hub_streaming import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, HubDataset, download_tokenizer
+from llama_c4.data.sources.hub_streaming import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, download_tokenizer
 
 REVISION = "1588ec454efa1a09f29cd18ddd04fe05fc8653a2"
 ROWS = 1000
@@ -54,11 +56,16 @@ class FakeHub:
         return self.rows() if self.plain else datasets.IterableDataset.from_generator(self.rows)
 
 
+@cache
+def build_c4() -> c4.C4Source:
+    return c4.C4Source(compose_config(["data=c4", f"data.revision={REVISION}"]).data)
+
+
 def read(fake: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, waits: list[float] | None = None) -> list[str]:
     monkeypatch.setattr(datasets, "load_dataset", fake)
     monkeypatch.setattr(hub_streaming, "BOOKMARK_ROWS", 100)
-    source = HubDataset("allenai/c4", "en", revision=REVISION, sleep=(waits if waits is not None else []).append)
-    return [document.text.decode() for document in source.documents("train", ReadProgress())]
+    monkeypatch.setattr(c4, "time", SimpleNamespace(sleep=(waits if waits is not None else []).append))
+    return [document.text.decode() for document in build_c4().documents("train", ReadProgress())]
 
 
 def test_the_pinned_revision_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,7 +165,7 @@ def test_rows_without_a_text_are_skipped_and_counted(monkeypatch: pytest.MonkeyP
     rows = [{"text": "a"}, {"text": None}, {"url": "u"}, {"text": ""}, {"text": "b"}]
     monkeypatch.setattr(datasets, "load_dataset", FakeHub(lambda: iter(rows), plain=True))
     reading = ReadProgress()
-    documents = HubDataset("allenai/c4", "en", revision=REVISION).documents("validation", reading)
+    documents = build_c4().documents("validation", reading)
     assert [document.text for document in documents] == [b"a", b"", b"b"]
     assert reading.snapshot.skipped == {"validation": {"null_text": 1, "missing_text": 1}}
 
@@ -173,7 +180,7 @@ def test_stopping_early_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> No
             closed.append(True)
 
     monkeypatch.setattr(datasets, "load_dataset", FakeHub(rows, plain=True))
-    documents = HubDataset("allenai/c4", "en", revision=REVISION).documents("train", ReadProgress())
+    documents = build_c4().documents("train", ReadProgress())
     next(documents)
     documents.close()
     assert closed == [True]
@@ -182,8 +189,9 @@ def test_stopping_early_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> No
 def test_offline_mode_fails_immediately_with_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(c4, "time", SimpleNamespace(sleep=pytest.fail))
     with pytest.raises(DataError, match=r"allenai/c4.*\(HF_HUB_OFFLINE is set\).*data=c4_files"):
-        list(HubDataset("allenai/c4", "en", revision=REVISION, sleep=pytest.fail).documents("train", ReadProgress()))
+        list(build_c4().documents("train", ReadProgress()))
     with pytest.raises(DataError, match=r"data.tokenizer=owner/none.*data=sample"):
         download_tokenizer("owner/none", REVISION)
 

@@ -18,11 +18,13 @@ from pyarrow import ipc
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.data import cache_summary
 from llama_c4.data.cache import PROVENANCE_FILE, TokenCache, read_provenance
 from llama_c4.data.cache_match import check_cache, find_source_changes
-from llama_c4.data.preparation import text as text_preparation
+from llama_c4.data.preparation import overlap as overlap_module
+from llama_c4.data.preparation import prepare as preparation
 from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.sources.files import FilesSource
+from llama_c4.data.sources.hub import HubSource
 from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.run.data_checks import open_run_inputs
@@ -186,7 +188,7 @@ def test_split_names_can_be_disabled() -> None:
 def test_legacy_cache_keeps_its_split_and_warns(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     write_rows("train.jsonl", "dev.jsonl")
     with monkeypatch.context() as patch:
-        patch.setattr(text_preparation, "is_legacy", lambda _: True)
+        patch.setattr(preparation, "is_legacy", lambda _: True)
         old = prepare(*FILES, "data.train_tokens=700")
     (old.path / PROVENANCE_FILE).unlink()
     assert prepare(*FILES, "data.train_tokens=700").identity == old.identity
@@ -221,7 +223,7 @@ def test_duplicates_across_splits_are_rejected(packing: str, capsys: Capture) ->
 
 
 def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache_summary, "_CHUNK_BYTES", 6)
+    monkeypatch.setattr(overlap_module, "_CHUNK_BYTES", 6)
     rng = random.Random(0)
     for _ in range(30):
         streams = {name: "".join(rng.choices("ab ", k=90)) for name in "tv"}
@@ -231,8 +233,8 @@ def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> No
         train, validation = (stream.split() for stream in streams.values())
         shared = [document for document in validation if document in train]
         share = len("".join(shared)) / len("".join(validation))
-        overlap = cache_summary.measure_overlap([Path("t0"), Path("t1")], [Path("v0"), Path("v1")], ord(" "))
-        assert overlap == cache_summary.Overlap(len(train), len(validation), len(shared), share)
+        overlap = overlap_module.measure_overlap([Path("t0"), Path("t1")], [Path("v0"), Path("v1")], ord(" "))
+        assert overlap == overlap_module.Overlap(len(train), len(validation), len(shared), share)
 
 
 def test_single_text_is_split_by_lines_or_at_its_tail(capsys: Capture) -> None:
@@ -327,8 +329,9 @@ def test_version_0_1_preparation_resumes_only_if_its_splits_are_unchanged(source
     for name in names:
         write_rows(f"{name}.jsonl")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):
-        patch.setattr(text_preparation, "is_legacy", lambda _: True)
-        patch.setattr(text_preparation, "_compute_file_signature", lambda _: {})
+        patch.setattr(preparation, "is_legacy", lambda _: True)
+        for source_class in FilesSource, HubSource:
+            patch.setattr(source_class, "_identify_validation_files", lambda _: None)
         patch.setattr(WorkingFolder, "publish", lambda *_: 1 / 0)
         prepare(*source)
     resets, reset = [], WorkingFolder.reset

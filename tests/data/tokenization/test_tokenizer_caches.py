@@ -15,9 +15,8 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.cache import TokenCache, describe_cache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.preparation import text_split
+from llama_c4.data.preparation import cache_tokenizer, text_split
 from llama_c4.data.preparation.prepare import prepare
-from llama_c4.data.sources import build
 from llama_c4.data.tokenization import tokenizer
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer, read_tokenizer
 from tests.data.small_corpus import shard_bytes, write_corpus, write_rows
@@ -43,7 +42,7 @@ def data(tmp_path: Path) -> C4FilesConfig:
 def prepare_without_added_tokens(data: C4FilesConfig, **changes: Any) -> TokenCache:
     """Prepare a cache as older versions did, ignoring added tokens."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(build, "read_tokenizer", lambda *a, **k: read_tokenizer(*a, **k, whole=False))
+        patch.setattr(cache_tokenizer, "read_tokenizer", lambda *a, **k: read_tokenizer(*a, **k, whole=False))
         return run(data, **changes)
 
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import llama_c4
-from llama_c4.data.sources.custom import CustomCorpus
+from llama_c4.data.sources.custom import CustomSource
 from llama_c4.data.sources.documents import ReadProgress
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import records
@@ -14,7 +14,7 @@ from tests.end_to_end.runs import records
 
 def test_a_generator_function_is_a_data_source():
     data = llama_c4.compose("data._target_=tests.end_to_end.extensions.plugins.generate_texts", "data.count=2").data
-    documents = CustomCorpus(data).documents("validation", ReadProgress())
+    documents = CustomSource(data).documents("validation", ReadProgress())
     assert [document.text for document in documents] == [b"validation 0", b"validation 1"]
 
 

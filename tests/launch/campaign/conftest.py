@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.data.sources.sample_corpus import _find_speech_files, pack_paragraphs
+from llama_c4.data.sources.sample import _find_speech_files, pack_paragraphs
 from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import find_definition, load_definition, parse_definition

@@ -14,10 +14,10 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.preparation import packed_rows
-from llama_c4.data.preparation import text as text_preparation
+from llama_c4.data.preparation import sequence_packing
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.preparation.sequence_packing import pack
+from llama_c4.data.sources import text as text_source
 from llama_c4.data.token_files import write_token_file
 from tests.data.small_corpus import VOCAB_SIZE, run, write_corpus
 
@@ -95,10 +95,10 @@ def test_an_interrupted_packing_does_not_tokenize_again(data: C4FilesConfig, mon
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(packed_rows, "write_tokens", stopped)
+        patched.setattr(sequence_packing, "write_tokens", stopped)
         with pytest.raises(KeyboardInterrupt):
             run(data, **PACKED)
-    monkeypatch.setattr(text_preparation, "build_encoder", stopped)
+    monkeypatch.setattr(text_source, "build_encoder", stopped)
     cache = run(data, **PACKED)
     assert cache.train.num_tokens and not list(cache.path.parent.glob("*.partial"))
     with pytest.raises(KeyboardInterrupt):

@@ -14,8 +14,8 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.preparation import text
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources import hub
 from llama_c4.data.sources.hub_streaming import stream_rows
 
 VOCABULARY = 270
@@ -130,7 +130,7 @@ def test_latest_commit_is_recorded_and_pinned(tmp_path: Path, monkeypatch: pytes
         return build(str(tmp_path / "copy"), *args, **options)
 
     commits = iter(COMMITS)
-    monkeypatch.setattr(text, "fetch_latest_commit", lambda dataset: next(commits))
+    monkeypatch.setattr(hub, "fetch_latest_commit", lambda dataset: next(commits))
     monkeypatch.setattr(datasets, "load_dataset_builder", from_copy)
     data = replace(corpus(tmp_path / "x", "data=tinystories"), dataset="roneneldan/TinyStories", train_tokens=2000)
     with pytest.raises(KeyboardInterrupt):

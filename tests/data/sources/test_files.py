@@ -13,7 +13,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.sources.documents import ReadProgress
-from llama_c4.data.sources.local_corpus import FilesCorpus
+from llama_c4.data.sources.files import FilesSource
 from llama_c4.run.preparation import run_preparation
 
 SMALL = [
@@ -28,7 +28,7 @@ def build_config(*overrides: str) -> Any:
 
 def texts(*overrides: str) -> dict[str, list[str]]:
     """Read the documents of each split."""
-    corpus = FilesCorpus(build_config(*overrides).data)
+    corpus = FilesSource(build_config(*overrides).data)
     return {
         split: [document.text.decode() for document in corpus.documents(split, ReadProgress())]
         for split in ("train", "validation")

@@ -1,0 +1,128 @@
+"""Compare the settings and source files that a token cache records with the requested ones."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.composition.cache_defaults import SOURCE_PATHS_FILE
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.errors import CacheMismatchError
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, read_provenance
+from llama_c4.data.sources.documents import SourceFile
+from llama_c4.data.sources.text_files import translate_read_errors
+
+OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_tokens": False}
+"""Source settings and their defaults. Manifests omit these defaults, so that older caches keep their manifest hash."""
+MAX_COMPARED_FILES = 1000
+"""A run compares its source files with the cache only up to this many files. More would slow down every startup."""
+_SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
+
+
+def reject_differences(cache: TokenCache, differences: list[str], *, hint: str = "") -> None:
+    """Raise CacheMismatchError if there are differences. In the message, `hint` precedes the default advice."""
+    if differences:
+        raise CacheMismatchError(
+            f"data.cache_dir={cache.path}: the cache was prepared with different settings:\n  "
+            + "\n  ".join(differences)
+            + f"\n{hint}To use these settings, choose another data.cache_dir, or delete that cache and prepare again."
+        )
+
+
+def compare_settings(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -> list[str]:
+    """List the settings that differ from a manifest, such as `shuffle.seed: 42 in the cache, 7 requested`."""
+    omitted_defaults = flatten_keys({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
+    cached = omitted_defaults | flatten_keys(manifest)
+    return [
+        _SHA256.sub(r"\1", f"{key}: {cached.get(key)} in the cache, {value} requested")
+        for key, value in (omitted_defaults | flatten_keys(settings)).items()
+        if cached.get(key) != value
+    ]
+
+
+def compare_packing(cache: TokenCache, longest_document: int | None, context_length: int | None = None) -> list[str]:
+    """List the differences in sequence packing. The context length is compared only if it is given."""
+    rows = {"longest_document": longest_document}
+    if context_length is not None:
+        rows["context_length"] = None if longest_document is None else context_length
+    return compare_settings(cache.manifest, {"rows": rows})
+
+
+def compare_files(
+    cache: TokenCache, list_files: Callable[[str], list[SourceFile] | None], *, hashed: bool = True
+) -> list[str]:
+    """List the differences in name, size and content between a cache's source files and the current files.
+
+    If the cache covers only a prefix of its corpus, new files after that prefix are ignored. If the cache covers the
+    entire corpus, any new file counts as a difference, because it would have changed the shuffle.
+
+    Args:
+        cache: The token cache.
+        list_files: Returns the current files of a split, or None if the source has no local files.
+        hashed: Also compare contents. A file is hashed only if it was modified after preparation and preparation read
+            it to its end.
+    """
+    # Keyed by message, so that a file shared by both splits is reported once.
+    differences, tokenizer_file = dict[str, str](), cache.path / CACHE_TOKENIZER_FILE
+    prepared_ns = tokenizer_file.stat().st_mtime_ns if tokenizer_file.exists() else 0  # written before any shard
+    for split in ("train", "validation"):
+        files = list_files(split)
+        if files is None:
+            continue
+        record = cache.manifest["splits"][split]
+        if not record["files"]:
+            record = {**record, "files": read_provenance(cache.path).get("dataset_files", {}).get(split, [])}
+        cached = [(file["name"], file["bytes"]) for file in record["files"]]
+        files = files if record["complete"] else files[: len(cached)]
+        current = [(file.name, file.num_bytes) for file in files]
+        if cached != current:
+            removed, added = (
+                [file for file in a if file not in b] for a, b in ((cached, set(current)), (current, set(cached)))
+            )
+            differences.setdefault(f"{_format_files(removed)} in the cache, {_format_files(added)} found now", split)
+            continue
+        hashes = [file["sha256"] if hashed else None for file in record["files"]]
+        entries = zip(current, files, hashes, strict=True)
+        edited = [
+            file
+            for file, source_file, sha256 in entries
+            if sha256 and _is_edited(source_file.path, sha256, prepared_ns)
+        ]
+        if edited:
+            differences.setdefault(f"{_format_files(edited)} changed after the cache was prepared", split)
+    return [f"{split} files: {difference}" for difference, split in differences.items()]
+
+
+def _is_edited(path: Path | None, sha256: str, since_ns: int) -> bool:
+    """Check whether a file was modified after `since_ns` and has different content."""
+    if path is None or max((stat := path.stat()).st_mtime_ns, stat.st_ctime_ns) < since_ns:
+        return False
+    with translate_read_errors(path), path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest() != sha256
+
+
+def _format_files(files: list[tuple[str, int]]) -> str:
+    labels = [f"{name} ({size} bytes)" for name, size in files]
+    return ", ".join(labels if len(labels) <= 4 else [*labels[:2], "…", labels[-1]]) or "none"
+
+
+def read_original_location(cache: TokenCache, name: str) -> str | None:
+    """Read the path that a cache was prepared from, where `name` is `files` or `tokenizer`; None if not recorded."""
+    try:
+        return json.loads((cache.path / SOURCE_PATHS_FILE).read_bytes())[name]
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def is_original_location(cache: TokenCache, name: str, location: str | None) -> bool:
+    """Check whether a cache was prepared from `location`. Returns True if either path is unknown."""
+    original = read_original_location(cache, name)
+    return (
+        original is None
+        or location is None
+        or Path(original).expanduser().resolve() == Path(location).expanduser().resolve()
+    )

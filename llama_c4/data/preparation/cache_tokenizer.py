@@ -1,0 +1,158 @@
+"""Obtain the tokenizer of a text cache, and compare it with the configured tokenizer."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.schema import TextConfig
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_differences import compare_settings, is_original_location
+from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.preparation.progress import PreparationDisplay
+from llama_c4.data.sources.documents import DocumentSource, ReadProgress
+from llama_c4.data.sources.hub_streaming import download_tokenizer
+from llama_c4.data.sources.source import CacheRequest
+from llama_c4.data.tokenization.text_pieces import sample_texts
+from llama_c4.data.tokenization.tokenizer import (
+    Tokenizer,
+    compute_file_fingerprint,
+    load_cached_tokenizer,
+    read_tokenizer,
+    train_tokenizer,
+)
+
+_RARE_BYTES = frozenset([*range(0x20), 0x7F, *range(0xF1, 0xF5)]) - set(b"\t\n\r")
+"""Control characters, and the first bytes of the characters from U+40000 on, which are almost all unassigned."""
+
+
+def load_cache_tokenizer(
+    data: TextConfig, source: DocumentSource, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None
+) -> tuple[Tokenizer, dict[str, Any]]:
+    """Load the tokenizer of `base` or of an interrupted preparation. Otherwise read, download or train and save it.
+
+    Returns:
+        The tokenizer and its manifest record.
+    Raises:
+        DataError: The tokenizer is unavailable, unsupported, or too large for the model.
+    """
+    display, vocab_size = request.display, request.vocab_size
+    if base is not None:
+        tokenizer = load_cached_tokenizer(base.path, base.manifest["tokenizer"], name=data.tokenizer)
+        if tokenizer.is_whole is False:
+            display.note(
+                f"{base.path} was prepared without the tokenizer's added tokens and is extended without them. "
+                "To use them, prepare a new data.cache_dir."
+            )
+        return tokenizer, base.manifest["tokenizer"]
+    if (record := folder.get_tokenizer_record()) is not None:
+        return load_cached_tokenizer(folder.path, record, name=data.tokenizer), record
+    origin, revision = _resolve_origin(data)
+    display.note("training a tokenizer" if origin == "train" else f"loading the tokenizer {data.tokenizer}")
+    if origin == "train":
+        with closing(sample_texts(source.documents("train", ReadProgress(data.max_skipped)))) as texts:
+            if (first := next((text for text in texts if text), None)) is None:
+                raise source.build_empty_split_error("train")
+            tokenizer = train_tokenizer(
+                itertools.chain([first], texts), vocab_size=vocab_size, eos_token=data.eos_token
+            )
+    elif origin == "file":
+        tokenizer = read_tokenizer(Path(data.tokenizer).expanduser(), eos_token=data.eos_token)
+    else:
+        content, revision = download_tokenizer(origin, revision)
+        tokenizer = Tokenizer(content, eos_token=data.eos_token, name=origin)
+    tokenizer.check_vocabulary(vocab_size)
+    _report_lost_text(tokenizer, data, display)
+    if origin == "train" and tokenizer.num_unused:
+        display.note(
+            f"model.vocab_size={vocab_size}: the training text yields only {vocab_size - tokenizer.num_unused} "
+            "entries; the remaining ids are unused"
+        )
+    record = {
+        "origin": origin,
+        "revision": revision,
+        "fingerprint": tokenizer.fingerprint,
+        "vocab_size": tokenizer.vocab_size,
+        "eos_token": tokenizer.eos_token,
+        **({"whole": True} if tokenizer.is_whole else {}),
+    }
+    folder.save_tokenizer(tokenizer.data, record)
+    return tokenizer, record
+
+
+def describe_tokenizer(data: TextConfig) -> dict[str, Any]:
+    """Return the values that identify the configured tokenizer, without loading it."""
+    origin, revision = _resolve_origin(data)
+    fingerprint = compute_file_fingerprint(data.tokenizer) if origin == "file" else None
+    return {"origin": origin, "revision": revision, "eos_token": data.eos_token, "fingerprint": fingerprint}
+
+
+def compare_tokenizer(manifest: Mapping[str, Any], data: TextConfig, *, fetch: bool) -> list[str]:
+    """List the differences between the cached and configured tokenizers, comparing their fingerprints (SHA-256).
+
+    Args:
+        manifest: The cache's manifest.
+        data: The data config.
+        fetch: Allow downloading a Hub tokenizer for the comparison.
+    """
+    cached = manifest["tokenizer"]
+    if cached is None:
+        return ["tokenizer: none in the cache, which has a synthetic source"]
+    differences = compare_settings({"tokenizer": cached}, {"tokenizer": {"eos_token": data.eos_token}})
+    origin, revision = _resolve_origin(data)
+    if origin == "train":
+        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"origin": "train"}})
+    if origin == "file":
+        fingerprint = compute_file_fingerprint(data.tokenizer, expected=cached["fingerprint"])
+    elif origin == cached["origin"] and revision in (None, cached["revision"]):
+        fingerprint = cached["fingerprint"]
+    elif fetch:
+        fingerprint = hashlib.sha256(download_tokenizer(origin, revision)[0]).hexdigest()
+    else:
+        requested = {"origin": origin, "revision": revision}
+        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": requested})
+    if fingerprint is None:
+        return differences
+    return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"fingerprint": fingerprint}})
+
+
+def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
+    """Raise DataError if the configured tokenizer file is missing.
+
+    The file may be missing if the cache was prepared from that same path, because the cache has a copy.
+    """
+    is_new_path = _resolve_origin(data)[0] == "file" and not is_original_location(cache, "tokenizer", data.tokenizer)
+    if is_new_path and compute_file_fingerprint(data.tokenizer) is None:
+        read_tokenizer(Path(data.tokenizer).expanduser(), eos_token=data.eos_token)
+
+
+def _resolve_origin(data: TextConfig) -> tuple[str, str | None]:
+    """Return the tokenizer's origin (`train`, `file` or a Hub repository) and the requested Hub revision."""
+    if data.tokenizer == "train":
+        return "train", None
+    if is_local_tokenizer(data.tokenizer):
+        return "file", None
+    return data.tokenizer, data.tokenizer_revision
+
+
+def _report_lost_text(tokenizer: Tokenizer, data: TextConfig, display: PreparationDisplay) -> None:
+    """Name what the tokenizer drops from the text. Warn only if ordinary text can be affected."""
+    if not tokenizer.may_lose_text:
+        return
+    missing, setting = tokenizer.missing_bytes, f"data.tokenizer={data.tokenizer}"
+    hint = "Set data.tokenizer=train to build a lossless tokenizer."
+    listed = ", ".join(f"0x{byte:02X}" for byte in missing[:16]) + (", …" if len(missing) > 16 else "")
+    if not missing:
+        display.warn(
+            f"{setting} has neither byte tokens nor an unknown token, so characters outside its vocabulary are "
+            f"lost. {hint}"
+        )
+    elif _RARE_BYTES.issuperset(missing):
+        display.note(f"{setting} drops the bytes {listed}, which ordinary text does not contain")
+    else:
+        display.warn(f"{setting} has no token for the bytes {listed}, so they are lost. {hint}")

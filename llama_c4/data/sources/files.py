@@ -1,0 +1,222 @@
+"""Read local texts from a folder, file or glob, and assign them to the training and validation splits."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Any, final
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import FilesConfig
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache_summary import summarize
+from llama_c4.data.sources.dataset_folder import (
+    FileSelection,
+    compute_relative_names,
+    find_metadata_files,
+    read_card_splits,
+    read_saved_splits,
+    select_by_name,
+    select_declared,
+)
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, select_split_documents
+from llama_c4.data.sources.text import TextSource
+from llama_c4.data.sources.text_files import (
+    TextFormat,
+    check_file,
+    find_files,
+    has_row_suffix,
+    matches_legacy_rule,
+    read_documents,
+)
+from llama_c4.data.sources.utf8 import find_character_start
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+
+_COMMON_SEPARATOR = "<|endoftext|>"
+_SEARCHED_TOKENS = 1 << 16
+_DEFAULT_HOLDOUT_EVERY = 20
+
+
+@final
+class FilesSource(TextSource[FilesConfig]):
+    """Local text files, which are listed on first use."""
+
+    def __init__(self, data: FilesConfig, *, legacy: bool = False) -> None:
+        super().__init__(data, legacy=legacy)
+        self._by_name = data.split_by_name and not legacy
+        self._format = TextFormat(field=data.text_field, plain=True, separator=data.separator, legacy=legacy)
+
+    def settings(self) -> dict[str, object]:
+        data = self.data
+        return {
+            "text_field": data.text_field,
+            "separator": data.separator,
+            "split_by_name": data.split_by_name,
+            "holdout_fraction": data.holdout_fraction,
+            **({"holdout_every": data.holdout_every} if data.validation_files is None else {}),
+        }
+
+    def files(self, split: str) -> list[SourceFile]:
+        return [SourceFile(name, path.stat().st_size, path=path) for name, path in self._list_named_files(split)]
+
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+        """Yield the documents of a split, reading the files in natural sort order."""
+        documents = read_documents(self._list_named_files(split), read_progress, self._format)
+        if self._selection.validation:
+            yield from documents
+        elif self.data.holdout_fraction is None:
+            yield from select_split_documents(documents, split, read_progress, holdout_every=self.data.holdout_every)
+        else:
+            for text, snapshot in documents:
+                end = find_character_start(text, int(len(text) * (1 - self.data.holdout_fraction)))
+                yield Document(text[:end] if split == "train" else text[end:], snapshot)
+
+    @property
+    def location(self) -> str | None:
+        return self.data.files
+
+    @property
+    def max_duplicates(self) -> float:
+        return self.data.max_duplicates
+
+    def build_empty_split_error(self, split: str) -> DataError:
+        data = self.data
+        hint = "The training and validation splits each need at least one document."
+        if data.validation_files is None and data.holdout_fraction is None:
+            hint = "At least two documents are required"
+            hint += "" if data.separator is None else f", and data.separator='{data.separator}' did not produce them"
+            hint += ". Hold out the end of a single text with data.holdout_fraction=0.1, or set data.validation_files."
+            hint += (
+                " Files named test or eval are skipped unless data.split_by_name=false." if data.split_by_name else ""
+            )
+            if data.separator not in ("\n", r"\n"):
+                hint += r" For one document per line, use 'data.separator=\n'."
+        return DataError(f"data.files={data.files}: no document with text is left for the {split} split. {hint}")
+
+    def summarize(self, cache: TokenCache) -> tuple[list[str], list[str]]:
+        if not cache.train.num_tokens:
+            return summarize(cache)
+        data, holdout = self.data, None
+        if _shares_files(cache, data):
+            first_file = cache.manifest["splits"]["validation"]["files"][0]["name"]
+            held_out = f"the first of every {data.holdout_every} documents, starting in {first_file}"
+            if data.holdout_fraction is not None:
+                held_out = f"the last {100 * data.holdout_fraction:g}% of each document"
+            holdout = f"both splits are drawn from the same files: validation gets {held_out}"
+        hint = "to train on the skipped files, select them with a glob and set data.split_by_name=false"
+        lines, warnings = summarize(cache, holdout=holdout, skipped_hint=hint)
+        return lines, [*warnings, *_find_ineffective_settings(cache, data)]
+
+    def _matches_legacy_reading(self) -> bool:
+        has_same_files = FilesSource(self.data, legacy=True)._selection == self._selection
+        return has_same_files and (self.legacy or matches_legacy_rule(self.data.separator))
+
+    def _identify_validation_files(self) -> list[Any]:
+        # If both splits use the same files, ignore their sizes, so that replacing a corrupt file keeps the progress.
+        has_validation_files = bool(self._selection.validation)
+        return [(file.name, file.num_bytes if has_validation_files else None) for file in self.files("validation")]
+
+    def _describe_inputs(self, splits: dict[str, Any]) -> dict[str, Any]:
+        return {"skipped_files": self._selection.skipped_names()}
+
+    @cached_property
+    def _selection(self) -> FileSelection[Path]:
+        """The files of each split. If there are no validation files, both splits are drawn from the training files."""
+        data, validation = self.data, FileSelection[Path]()
+        if data.validation_files is not None:
+            validation = self._select("data.validation_files", data.validation_files, held_out=None)
+        selection = FileSelection[Path]()
+        if not data.is_evaluation_only:
+            selection = self._select("data.files", data.files or "", {path.resolve() for path in validation.validation})
+        if data.validation_files is not None:
+            train = {path.resolve() for path in selection.train}
+            selection.skipped |= {
+                path: reason for path, reason in validation.skipped.items() if path.resolve() not in train
+            }
+            selection.replace_validation(validation.validation)
+        if not selection.train and not data.is_evaluation_only:
+            raise DataError(
+                f"data.files={data.files} has no training split, only validation or test files or other splits. "
+                "Set data.files to the training files or their folder."
+            )
+        if selection.validation and data.holdout_fraction is not None:
+            raise DataError(
+                f"data.holdout_fraction={data.holdout_fraction}: no holdout is needed, because "
+                f"{selection.validation[0]} is validation data. Remove the setting, or select only training files."
+            )
+        for path in (*selection.train, *selection.validation):
+            check_file(path, self._format)
+        return selection
+
+    def _select(self, key: str, location: str, held_out: set[Path] | None) -> FileSelection[Path]:
+        """Assign the files that one setting selects to splits.
+
+        Args:
+            key: `data.files` or `data.validation_files`, for messages.
+            location: The value of that setting.
+            held_out: For `data.files`, the resolved paths of the validation files, which are excluded. None for
+                `data.validation_files`.
+        """
+        files, folder = find_files(location), Path(location).expanduser()
+        if not files:
+            raise DataError(f"{key}={location}: no files found. Expected a non-empty folder, a file or a glob.")
+        names = {
+            path: name for path, name in compute_relative_names(files).items() if path.resolve() not in (held_out or ())
+        }
+        may_be_dataset_folder = self._by_name and folder.is_dir()
+        declared = (read_saved_splits(folder) or read_card_splits(folder)) if may_be_dataset_folder else None
+        metadata_files = dict.fromkeys(find_metadata_files(names) if may_be_dataset_folder else [], "side file")
+        names = {path: name for path, name in names.items() if path not in metadata_files}
+        if declared:
+            selection = select_declared(declared)
+            selection.train = [path for path in selection.train if path.resolve() not in (held_out or ())]
+            if held_out is None:
+                selection.train, selection.validation = [], selection.validation or selection.train
+        elif held_out is None:
+            selection = FileSelection(validation=list(names))
+        elif self._by_name:
+            selection = select_by_name(names, explicit=not folder.is_dir())
+        else:
+            selection = FileSelection(train=list(names))
+        if held_out is None and not selection.validation:
+            raise DataError(f"{key}={location} has no validation split. Select the files with a glob.")
+        selection.skip_others(metadata_files, "side file")
+        selection.skip_others(names, "in no split")
+        return selection
+
+    def _list_named_files(self, split: str) -> list[tuple[str, Path]]:
+        return [(name, path) for path, name in compute_relative_names(self._selection.files(split)).items()]
+
+
+SOURCE = FilesSource
+
+
+def _shares_files(cache: TokenCache, data: FilesConfig) -> bool:
+    """Check whether the training and validation splits were drawn from the same files."""
+    train_files, validation_files = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
+    return data.validation_files is None and all(
+        train_files[0][key] == validation_files[0][key] for key in ("name", "bytes")
+    )
+
+
+def _find_ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
+    """Yield a warning for each holdout or separator setting that did not have its intended effect."""
+    train_files = cache.manifest["splits"]["train"]["files"]
+    is_interleaved = _shares_files(cache, data) and data.holdout_fraction is None
+    if not is_interleaved and data.holdout_every != _DEFAULT_HOLDOUT_EVERY:
+        yield f"data.holdout_every={data.holdout_every} has no effect with validation files or data.holdout_fraction."
+    num_documents = cache.train.num_documents + (cache.validation.num_documents if is_interleaved else 0)
+    is_unsplit = cache.train.complete and cache.validation.complete and num_documents <= len(train_files)
+    if data.separator is not None and (is_unsplit or all(has_row_suffix(file["name"]) for file in train_files)):
+        yield (
+            f"data.separator='{data.separator}' did not split any training file. It must match a whole line of a "
+            "plain text file. For one document per line, use 'data.separator=\\n'."
+        )
+    if data.separator is None and not any(has_row_suffix(file["name"]) for file in train_files):
+        tokenizer = load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
+        if _COMMON_SEPARATOR in tokenizer.decode(cache.train.read(0, min(cache.train.num_tokens, _SEARCHED_TOKENS))):
+            yield (
+                f"{_COMMON_SEPARATOR} occurs in the files and was encoded as ordinary text. To split documents there, "
+                f"prepare a new cache with 'data.separator={_COMMON_SEPARATOR}'."
+            )

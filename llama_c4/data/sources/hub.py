@@ -1,0 +1,209 @@
+"""Read any Hugging Face dataset with a text column, holding out part of it if it has no validation split."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import time
+from collections.abc import Generator
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, final
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import HubConfig
+from llama_c4.data.cache import TokenCache, read_provenance
+from llama_c4.data.cache_differences import MAX_COMPARED_FILES, compare_files, reject_differences
+from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.preparation.progress import PreparationDisplay
+from llama_c4.data.sources.dataset_folder import (
+    FileSelection,
+    compute_relative_names,
+    find_metadata_files,
+    read_saved_splits,
+    select_declared,
+)
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents, select_split_documents
+from llama_c4.data.sources.hub_streaming import fetch_latest_commit, stream_rows
+from llama_c4.data.sources.text import SPLITS, TextSource
+from llama_c4.data.sources.text_files import find_files, translate_read_errors
+
+_MIN_HASHED_BYTES = 1 << 30
+
+
+@final
+class HubSource(TextSource[HubConfig]):
+    """A streamed dataset, on the Hub or in a local folder."""
+
+    is_sized_by_budget = True
+
+    def settings(self) -> dict[str, object]:
+        data = self.data
+        names = ("dataset", "dataset_config", "dataset_files", "text_field", "holdout_every", "split_by_name")
+        # Without a revision, the key is omitted, so that the config matches a token cache built from any commit.
+        commit = {} if data.revision is None else {"revision": data.revision}
+        return {**{name: vars(data)[name] for name in names}, **commit}
+
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+        """Yield the documents of a split in file order. See `stream_rows` for errors."""
+        data = self.data
+        name = f"{data.dataset} ({data.dataset_config or 'default'}, {split}, revision {data.revision})"
+        with contextlib.closing(stream_rows(lambda: self._open(split), name, time.sleep)) as rows:
+            documents = parse_documents(rows, split, read_progress, text_field=data.text_field)
+            if data.holdout_every is None:
+                yield from documents
+            else:
+                yield from select_split_documents(documents, split, read_progress, holdout_every=data.holdout_every)
+
+    @property
+    def max_duplicates(self) -> float:
+        return self.data.max_duplicates
+
+    def find_changes(self, cache: TokenCache) -> list[str]:
+        problems = []
+        if self._folder is not None:
+            folder = Path(self.data.dataset).expanduser()  # unresolved, as the user knows it
+            splits = read_provenance(cache.path).get("dataset_files", {}).values()
+            sizes = {
+                folder / file["name"]: file.get("bytes") for files in splits for file in files[:MAX_COMPARED_FILES]
+            }
+            if changed := [path for path, size in sizes.items() if not path.is_file() or path.stat().st_size != size]:
+                problems.append(f"data.dataset={self.data.dataset}: {changed[0]} changed after the cache was prepared")
+        return problems + super().find_changes(cache)
+
+    def _check_inputs(self, cache: TokenCache, display: PreparationDisplay) -> None:
+        """Compare the files of a local dataset. A legacy cache has no file hashes, so only warn about newer files."""
+        if self._folder is None:
+            return
+        if not self.legacy:
+            reject_differences(cache, compare_files(cache, self._list_local_files))
+            return
+        prepared_ns = min(shard.path.stat().st_mtime_ns for shard in cache.validation.shards)
+        paths = (file.path for split in SPLITS for file in self._list_local_files(split))
+        if newer_file := next((path for path in paths if path and path.stat().st_mtime_ns > prepared_ns), None):
+            display.warn(f"{newer_file} is newer than {cache.path}. If its text changed, prepare a new data.cache_dir.")
+
+    def _matches_legacy_reading(self) -> bool:
+        return self._folder is None or HubSource(self.data, legacy=True)._selection == self._selection
+
+    def _identify_validation_files(self) -> list[Any] | None:
+        return None if self._folder is None else self._describe_files("validation", text_bytes=0)
+
+    def _pin_revision(self, folder: WorkingFolder, base: TokenCache | None, display: PreparationDisplay) -> HubSource:
+        """Use the configured commit, or else the previously resolved or the latest commit. A folder has no commit."""
+        data = self.data
+        if data.revision is not None or (base is None and self._folder is not None):
+            return self
+        if base is None and folder.commit is None:
+            folder.save_commit(fetch_latest_commit(data.dataset))
+            display.note(f"{data.dataset}: commit {folder.commit}")
+        commit = folder.commit if base is None else base.manifest["source"].get("revision")
+        return HubSource(replace(data, revision=commit), legacy=self.legacy)
+
+    def _describe_inputs(self, splits: dict[str, Any]) -> dict[str, Any]:
+        files = {
+            name: self._describe_files(name, text_bytes=None if split["complete"] else split["text_bytes"])
+            for name, split in splits.items()
+        }
+        return {"skipped_files": self._selection.skipped_names(), "dataset_files": files}
+
+    @cached_property
+    def _folder(self) -> Path | None:
+        """The dataset's local folder; None if it is on the Hub."""
+        folder = Path(self.data.dataset).expanduser()
+        return folder.resolve() if folder.is_dir() else None
+
+    @cached_property
+    def _selection(self) -> FileSelection[str]:
+        """The paths or URLs of each split. For a local folder, files that `datasets` ignores are listed as skipped."""
+        # Wrap the file listing in a one-row stream, to reuse the retries and error messages of `stream_rows`.
+        (splits,) = stream_rows(lambda: [self._load_builder().config.data_files], self.data.dataset, time.sleep)
+        selection = self._select(splits)
+        if self._folder is not None:
+            files = find_files(str(self._folder))
+            selection.skip_others(map(str, find_metadata_files(compute_relative_names(files))), "side file")
+            selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
+        return selection
+
+    def _list_local_files(self, split: str) -> list[SourceFile]:
+        """List the files of a split of a local dataset, with names relative to its folder."""
+        paths = [Path(file) for file in self._selection.files(split)]
+        return [
+            SourceFile(os.path.relpath(path, self._folder), path.stat().st_size, path=path)
+            for path in paths
+            if path.is_file()
+        ]
+
+    def _describe_files(self, split: str, *, text_bytes: int | None) -> list[dict[str, Any]]:
+        """Describe the files of a split for `provenance.json`, which records how a token cache was prepared.
+
+        Args:
+            split: `train` or `validation`.
+            text_bytes: Bytes of text in the cache; None if the split was read to its end. A local dataset can hold
+                terabytes, so files far beyond the part that was read are not hashed.
+        """
+        if self._folder is None:
+            return [{"name": name} for name in compute_relative_names(self._selection.files(split)).values()]
+        records, preceding_bytes = list[dict[str, Any]](), 0
+        for file in self._list_local_files(split):
+            digest = None
+            if text_bytes is None or preceding_bytes < _MIN_HASHED_BYTES + 4 * text_bytes:
+                with translate_read_errors(file.name), (self._folder / file.name).open("rb") as content:
+                    digest = hashlib.file_digest(content, "sha256").hexdigest()
+            records.append(replace(file, sha256=digest).to_json())
+            preceding_bytes += file.num_bytes
+        return records
+
+    def _load_builder(self) -> Any:
+        import datasets
+
+        data = self.data
+        files: str | dict[str, list[str]] | None = data.dataset_files
+        if self._folder and files is None and not self.legacy and (saved := read_saved_splits(self._folder)):
+            files = {
+                split: [os.path.relpath(path, self._folder) for path in saved[split]] for split in saved if saved[split]
+            }
+        return datasets.load_dataset_builder(
+            str(self._folder or data.dataset), data.dataset_config, data_files=files, revision=data.revision
+        )
+
+    def _select(self, splits: Any) -> FileSelection[str]:
+        """Choose the files of each split.
+
+        Validation uses the dataset's validation split if it has one, and otherwise its last training file. With
+        `data.holdout_every`, no validation files are chosen, because documents are held out from the training files.
+        """
+        data = self.data
+        declared = {str(split): list(files) for split, files in splits.items()}
+        selection = select_declared(declared, by_name=data.split_by_name and not self.legacy)
+        if not selection.train:
+            raise DataError(
+                f"data.dataset={data.dataset} has no training files (splits: {', '.join(declared)}). "
+                "Select them with data.dataset_files=GLOB."
+            )
+        if data.holdout_every is not None:
+            selection.replace_validation([])
+        elif not selection.validation:
+            if len(selection.train) < 2:
+                raise DataError(
+                    f"data.dataset={data.dataset} has no validation split and only one file. Hold out one document "
+                    "in a hundred with data.holdout_every=100."
+                )
+            selection.validation = [selection.train.pop()]
+        return selection
+
+    def _open(self, split: str) -> Any:
+        from datasets.data_files import DataFilesDict, DataFilesList
+
+        builder = self._load_builder()
+        declared = builder.config.data_files
+        selection, metadata = self._select(declared), next(iter(declared.values())).origin_metadata
+        builder.config.data_files = DataFilesDict(
+            {name: DataFilesList(selection.files(name), metadata) for name in ("train", "validation")}
+        )
+        return builder.as_streaming_dataset(split=split)
+
+
+SOURCE = HubSource

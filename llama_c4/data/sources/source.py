@@ -1,0 +1,137 @@
+"""The interface of a data source: it identifies its corpus, compares itself with a token cache, and writes one.
+
+A source of text extends `text.TextSource`. A source of token ids extends `Source`, as `markov.MarkovSource` does.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, ClassVar, Generic, TypeVar
+
+from llama_c4.config.schema import DataConfig, ModelConfig
+from llama_c4.data.cache import TokenCache, Tokens, format_token_dtype, get_token_dtype
+from llama_c4.data.cache_differences import OPTIONAL_SETTINGS, compare_settings, reject_differences
+from llama_c4.data.cache_summary import summarize
+from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.preparation.progress import PreparationDisplay
+from llama_c4.data.preparation.shards import write_tokens
+
+Config = TypeVar("Config", bound=DataConfig)
+
+
+@dataclass(frozen=True)
+class CacheRequest:
+    """The cache that a run needs.
+
+    Attributes:
+        vocab_size: V, the model's vocabulary size.
+        context_length: T. With sequence packing or padding, each stored sequence has T + 1 tokens.
+        min_tokens: Split → number of tokens to prepare; None prepares the entire split.
+        display: Shows progress and warnings.
+    """
+
+    vocab_size: int
+    context_length: int
+    min_tokens: Mapping[str, int | None]
+    display: PreparationDisplay
+
+    def is_met_by(self, split: str, record: Mapping[str, Any]) -> bool:
+        """Check whether the manifest record of a split has enough tokens, or its source is exhausted."""
+        min_tokens = self.min_tokens[split]
+        return record["complete"] or (min_tokens is not None and record["tokens"] >= min_tokens)
+
+    def is_met(self, cache: TokenCache) -> bool:
+        """Check whether both splits of a cache are large enough."""
+        return all(self.is_met_by(split, record) for split, record in cache.manifest["splits"].items())
+
+
+class Source(ABC, Generic[Config]):
+    """The origin of a cache's tokens. Constructing a source reads nothing, because most runs only need its settings.
+
+    Args:
+        data: The data config.
+        legacy: Select and split files as older llama_c4 versions did; see `cache.is_legacy`.
+    """
+
+    is_sized_by_budget: ClassVar[bool] = False
+    """Whether `data.train_tokens=null` prepares what the run needs, rather than everything."""
+    is_extendable: ClassVar[bool] = True
+    """Whether a cache that is too small can be extended in place."""
+
+    def __init__(self, data: Config, *, legacy: bool = False) -> None:
+        self.data, self.legacy = data, legacy
+
+    @abstractmethod
+    def settings(self) -> dict[str, object]:
+        """Return the plain values that identify the corpus, apart from its files.
+
+        A value that is named like a config key is restored from the cache when a command gives only `data.cache_dir`.
+        """
+
+    @abstractmethod
+    def write(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        """Write the missing tokens to the working folder, and return the entries for `WorkingFolder.publish`.
+
+        Args:
+            request: The cache to write.
+            folder: Receives the shards. Call its `resume` first.
+            base: The existing cache to extend, or None for a new cache.
+        """
+
+    def cache_settings(self, vocab_size: int) -> dict[str, Any]:
+        """Build the manifest entries that determine the tokens, apart from the tokenizer, the files and the rows."""
+        source = {key: value for key, value in self.settings().items() if (key, value) not in OPTIONAL_SETTINGS.items()}
+        return {
+            "dtype": format_token_dtype(vocab_size),
+            "source": {"kind": self.data.name, **source},
+            "shuffle": None,
+            "shard_tokens": self.data.shard_tokens,
+            "vocab_size": vocab_size,
+        }
+
+    def write_split(
+        self, split: str, pieces: Iterable[Tokens], request: CacheRequest, folder: WorkingFolder
+    ) -> dict[str, Any]:
+        """Write token arrays [n] or sequences [n, T + 1] until the split has enough, and return its manifest record."""
+        return write_tokens(
+            folder.path,
+            split,
+            pieces,
+            shard_tokens=self.data.shard_tokens,
+            min_tokens=request.min_tokens[split],
+            display=request.display,
+            dtype=get_token_dtype(request.vocab_size),
+        )
+
+    def count_min_tokens(self, train_tokens_needed: int | None) -> dict[str, int | None]:
+        """Compute `CacheRequest.min_tokens` for a run whose loader needs the given number of tokens."""
+        default = train_tokens_needed if self.is_sized_by_budget else None
+        return {"train": self.data.train_tokens or default, "validation": self.data.validation_tokens}
+
+    def differences(self, cache: TokenCache, *, vocab_size: int) -> list[str]:
+        """List the differences from a cache. Every run does this, so it must need neither network nor corpus."""
+        return compare_settings(cache.manifest, self.cache_settings(vocab_size))
+
+    def check_existing(self, cache: TokenCache, request: CacheRequest) -> None:
+        """Raise DataError unless preparation can reuse a cache: it comes from this source and its shards are intact."""
+        reject_differences(cache, self.differences(cache, vocab_size=request.vocab_size))
+        cache.verify()
+
+    def check_model(self, model: ModelConfig) -> None:
+        """Raise DataError if the source's files were made for another model. Most sources suit any model."""
+
+    def find_changes(self, cache: TokenCache) -> list[str]:
+        """List the edits to the source since a cache was prepared. They do not prevent training."""
+        return []
+
+    def summarize(self, cache: TokenCache) -> tuple[list[str], list[str]]:
+        """Return the report lines and the warnings that `prepare` prints."""
+        return summarize(cache)
+
+
+def build_source(data: DataConfig, *, legacy: bool = False) -> Source[Any]:
+    """Build the source of a data config: the class `SOURCE` of the module that is named like `data.name`."""
+    return import_module(f"{__package__}.{data.name}").SOURCE(data, legacy=legacy)

@@ -1,0 +1,208 @@
+"""The base class of text sources, which tokenizes a corpus of documents into a token cache."""
+
+from __future__ import annotations
+
+import hashlib
+from abc import abstractmethod
+from collections.abc import Generator
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import TextConfig
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache, is_legacy
+from llama_c4.data.cache_code import describe_data_code
+from llama_c4.data.cache_differences import (
+    MAX_COMPARED_FILES,
+    compare_files,
+    compare_packing,
+    compare_settings,
+    is_original_location,
+    reject_differences,
+)
+from llama_c4.data.preparation.cache_tokenizer import (
+    check_tokenizer_file,
+    compare_tokenizer,
+    describe_tokenizer,
+    load_cache_tokenizer,
+)
+from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.preparation.progress import PreparationDisplay
+from llama_c4.data.preparation.sequence_packing import write_packed_text
+from llama_c4.data.preparation.text_split import TextSplitBuilder
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
+from llama_c4.data.sources.source import CacheRequest, Source
+from llama_c4.data.tokenization.encode_pool import build_encoder
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.runtime.hardware.cgroup import count_usable_cores
+
+Config = TypeVar("Config", bound=TextConfig)
+
+SPLITS = ("validation", "train")
+"""The splits in order of preparation. The small split comes first, so that errors surface early."""
+
+
+class TextSource(Source[Config]):
+    """A corpus of text with a `train` and a `validation` split. A subclass needs only `settings` and `documents`.
+
+    A split of the cache ends with the document that reaches the requested token count, so it contains only complete
+    documents. With `data.padded_rows`, the counts include the padding.
+    """
+
+    @abstractmethod
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+        """Yield the documents of a split in order, updating `read_progress`. Close the generator to stop early."""
+
+    def files(self, split: str) -> list[SourceFile] | None:
+        """List the files of a split in reading order; None if the source is not based on local files."""
+        return None
+
+    @property
+    def location(self) -> str | None:
+        """The value of `data.files`, for a source that has this setting."""
+        return None
+
+    @property
+    def max_duplicates(self) -> float:
+        """Maximum fraction of the validation tokens in documents that also occur in the training split."""
+        return 1.0
+
+    def build_empty_split_error(self, split: str) -> DataError:
+        """Build the error for a split without any text."""
+        setting = f"data={self.data.name}" if self.location is None else f"data.files={self.location}"
+        return DataError(
+            f"{setting}: no document with text is left for the {split} split. The training and validation splits each "
+            "need at least one document."
+        )
+
+    def cache_settings(self, vocab_size: int) -> dict[str, Any]:
+        shuffle = {"documents": self.data.shuffle_documents, "seed": self.data.shuffle_seed}
+        return super().cache_settings(vocab_size) | {"shuffle": shuffle}
+
+    def count_min_tokens(self, train_tokens_needed: int | None) -> dict[str, int | None]:
+        min_tokens = super().count_min_tokens(train_tokens_needed)
+        if self.is_sized_by_budget and min_tokens["train"] is None:
+            raise DataError(
+                "data.train_tokens=null: a token count is required for Hugging Face datasets, which can be very large. "
+                "Set data.train_tokens to the number of training tokens to prepare."
+            )
+        return min_tokens
+
+    # --- comparing with a cache ---
+
+    def differences(self, cache: TokenCache, *, vocab_size: int) -> list[str]:
+        differences = self._compare_settings(cache, vocab_size, context_length=None)
+        differences += compare_tokenizer(cache.manifest, self.data, fetch=False)
+        # Files at the original path may have grown since preparation, and runs must still be able to resume.
+        if not is_original_location(cache, "files", self.location):
+            with suppress(DataError):  # no files at that location
+                differences += self._compare_file_sizes(cache)
+        return differences
+
+    def check_existing(self, cache: TokenCache, request: CacheRequest) -> None:
+        data = self.data
+        if data.longest_document is not None:
+            reject_differences(cache, compare_packing(cache, data.longest_document, request.context_length))
+        check_tokenizer_file(cache, data)
+        differences = self._compare_settings(cache, request.vocab_size, request.context_length)
+        differences += compare_tokenizer(cache.manifest, data, fetch=True)
+        reject_differences(cache, differences + compare_files(cache, self.files))
+        self._check_inputs(cache, request.display)
+        cache.verify()
+        load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
+
+    def find_changes(self, cache: TokenCache) -> list[str]:
+        problems, num_files = list[str](), sum(len(split["files"]) for split in cache.manifest["splits"].values())
+        if self.location is not None and num_files <= MAX_COMPARED_FILES:
+            try:
+                problems += [f"data.files={self.location}: {line}" for line in self._compare_file_sizes(cache)]
+            except DataError as error:
+                problems += [] if is_original_location(cache, "files", self.location) else [str(error)]
+        try:
+            check_tokenizer_file(cache, self.data)
+        except DataError as error:
+            problems.append(str(error))
+        return problems
+
+    def _compare_settings(self, cache: TokenCache, vocab_size: int, context_length: int | None) -> list[str]:
+        """List the settings that differ. The context length of padded sequences is compared only if it is given."""
+        data, manifest = self.data, cache.manifest
+        # The embedding may have more rows than a given tokenizer has entries. A trained tokenizer has the model's size.
+        if data.tokenizer != "train":
+            vocab_size = min(vocab_size, cache.vocab_size)
+        padding = compare_settings({"padded_rows": "padded_rows" in manifest}, {"padded_rows": data.padded_rows})
+        if context_length is not None and not padding:
+            padding = compare_settings(manifest, self._describe_padding(context_length))
+        settings = compare_settings(manifest, self.cache_settings(vocab_size))
+        return settings + compare_packing(cache, data.longest_document) + padding
+
+    def _compare_file_sizes(self, cache: TokenCache) -> list[str]:
+        """Compare the files by name and size, selecting them by the rules that the cache was prepared with."""
+        return compare_files(cache, type(self)(self.data, legacy=is_legacy(cache.path)).files, hashed=False)
+
+    def _check_inputs(self, cache: TokenCache, display: PreparationDisplay) -> None:
+        """Raise DataError if inputs that `files` does not list differ from those of a cache with the same settings."""
+
+    # --- writing a cache ---
+
+    def write(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        if self.data.longest_document is not None:
+            return write_packed_text(self.data, request, folder, base, tokenize=self._tokenize)
+        return self._tokenize(request, folder, base)
+
+    def _tokenize(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        """Write both splits without sequence packing, resuming an interrupted preparation. See `write`."""
+        data, padding = self.data, self._describe_padding(request.context_length)
+        self.files("validation")  # report missing files before any work
+        settings = self.cache_settings(request.vocab_size) | padding
+        settings |= {"tokenizer": describe_tokenizer(data), **describe_data_code(data)}
+        # llama_c4 0.1.0 saved its progress without a hash of the validation files. Resume such a preparation if the
+        # old rules for reading files give the same documents.
+        is_legacy_journal = False
+        with suppress(DataError):  # the old rules cannot read this folder
+            is_legacy_journal = folder.was_started_with(settings) and self._matches_legacy_reading()
+        # The validation split is finished first and is not read again on resume, so the journal must notice changes.
+        if not is_legacy_journal and (files := self._identify_validation_files()) is not None:
+            settings["validation_files"] = hashlib.sha256(repr(files).encode()).hexdigest()
+        if folder.resume(settings, base=base.identity if base is not None else None):
+            request.display.note(f"resuming preparation in {folder.path}")
+        source = self._pin_revision(folder, base, request.display)
+        tokenizer, tokenizer_record = load_cache_tokenizer(data, source, request, folder, base)
+        vocab_size = min(tokenizer.vocab_size, request.vocab_size) if base is None else base.vocab_size
+        with build_encoder(tokenizer, processes=data.prepare_processes or count_usable_cores()) as encoder:
+            splits = {
+                name: TextSplitBuilder(name, data, source, request, folder, encoder, vocab_size).build(base)
+                for name in SPLITS
+            }
+        overlap = folder.measure_overlap(splits, tokenizer.eos_id, tokenizer.dtype)
+        # An existing cache is exempt from the limit, because runs may depend on it.
+        if overlap.share > self.max_duplicates and not (Path(data.cache_dir) / CACHE_TOKENIZER_FILE).exists():
+            folder.reset()
+            raise DataError(
+                f"data.max_duplicates={self.max_duplicates:g}: {overlap.describe()}. Remove the copies (such as a file "
+                "next to its compressed version), or set data.max_duplicates=1 to accept them."
+            )
+        folder.write_provenance({"legacy": self.legacy, "overlap": asdict(overlap), **source._describe_inputs(splits)})
+        entries = {"eos_id": tokenizer.eos_id, "tokenizer": tokenizer_record, "splits": splits}
+        return source.cache_settings(vocab_size) | padding | entries
+
+    def _describe_padding(self, context_length: int) -> dict[str, Any]:
+        return {"padded_rows": {"context_length": context_length}} if self.data.padded_rows else {}
+
+    def _matches_legacy_reading(self) -> bool:
+        """Check whether older llama_c4 versions (see `is_legacy`) read the same documents into each split."""
+        return True
+
+    def _identify_validation_files(self) -> list[Any] | None:
+        """Return plain values that change with the validation files; None if the journal does not track them."""
+        return None
+
+    def _pin_revision(self, folder: WorkingFolder, base: TokenCache | None, display: PreparationDisplay) -> Self:
+        """Return a source whose documents cannot change, for a corpus that has revisions."""
+        return self
+
+    def _describe_inputs(self, splits: dict[str, Any]) -> dict[str, Any]:
+        """Return the source's entries of `provenance.json`, given the manifest records of the splits."""
+        return {}
